@@ -5,10 +5,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, islice, pairwise
 
+from markupsafe import Markup
+
 from elaswave.base.formatting import duration, percent
 from elaswave.base.grouping import grouped
 from elaswave.reports import markup
-from elaswave.reports.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels
+from elaswave.reports.markup import LEFT, RIGHT, WIDTH, Axis, el, empty, figure, join, path, x_labels
 from elaswave.reports.mttr import MeasuredRecovery
 from elaswave.reports.rate_meter import downsample
 from elaswave.reports.steps import PART_STEPS, Ledger
@@ -18,7 +20,7 @@ from elaswave.run.events import Phase, phase_title
 
 BARS_MAX = 24  # recoveries drawn as bars; the slowest, when there are more
 SEGMENTS = (*(str(phase) for phase in Phase), "redo")
-LEGEND = markup.legend("seg-", {name: phase_title(name) for name in SEGMENTS})
+SEGMENT_NAMES = {name: phase_title(name) for name in SEGMENTS}
 STAIRCASE_STEPS_MAX = 400  # steps up to which throughput is drawn as a staircase, each step as wide as it lasted
 
 
@@ -297,7 +299,7 @@ BLOCK_NAMES = {
     SHARED: "gradient sum and update",
     RECOVERY: "recovery",
 }
-TIMELINE_LEGEND = markup.legend("t-", {**BLOCK_NAMES, "bubble": "waits"})
+TIMELINE_NAMES = {**BLOCK_NAMES, "bubble": "waits"}
 WINDOW_TITLES = {
     "healthy": "the last healthy step",
     "hit": "the interrupted step",

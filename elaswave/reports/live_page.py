@@ -3,16 +3,17 @@
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
+from markupsafe import Markup
+
 from elaswave.base.formatting import counted, duration, percent, ranges_text, time_left
-from elaswave.reports import markup
-from elaswave.reports.charts import LEGEND, fault_marks, mttr_chart
+from elaswave.reports import charts, markup
 from elaswave.reports.live_run import LiveRun
-from elaswave.reports.markup import LEFT, RIGHT, WIDTH, Markup, document, el, figure, join, path, section
+from elaswave.reports.markup import LEFT, RIGHT, WIDTH, el, figure, join, path
 from elaswave.reports.mttr import MeasuredRecovery
 from elaswave.reports.mttr_text import recovery_line
 from elaswave.reports.ranks import RankState
+from elaswave.reports.templating import Tile, render
 
-REFRESH_MS = 1000
 HEIGHT = 208.0
 TOP = 30.0
 BOTTOM = 30.0
@@ -21,26 +22,10 @@ GAP = 6.0
 RANKS_MAX = 1024  # ranks that are drawn
 NEWS_MAX = 12
 
-SCRIPT = f"""
-async function look() {{
-  try {{
-    const answer = await fetch("live", {{ cache: "no-store", signal: AbortSignal.timeout(10000) }});
-    if (!answer.ok) throw new Error(answer.status);
-    document.getElementById("live").innerHTML = await answer.text();
-    document.body.classList.remove("lost");
-  }} catch {{ document.body.classList.add("lost"); }}
-  setTimeout(look, {REFRESH_MS});
-}}
-look();
-"""
-
 
 def live_page(name: str) -> str:
     """Return the outer HTML page, whose script fetches `live_part` from the path `live` again and again."""
-    top = el("header", el("p", "ElasWave  ·  ", el("b", name), class_="eyebrow"))
-    gone = el("p", "The page's server does not answer; this is how things stood last.", id="gone")
-    main = el("main", top, gone, el("div", id="live"))
-    return document(f"{name}: ElasWave, live", main, el("script", Markup(SCRIPT)))
+    return render("reports/templates/live.html", name=name)
 
 
 def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
@@ -49,39 +34,39 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
     headline = run.describe(state)
     if not state.is_ongoing:
         headline += datetime.fromtimestamp(run.newest_event_t, UTC).strftime("; ended at %H:%M:%S UTC on %d %B %Y")
-    sections = [
-        el("p", headline[:1].upper() + headline[1:], class_="state bad" if state.is_bad else "state"),
-        _tiles(run, is_ongoing=state.is_ongoing),
-        section("Ranks", "", _grid(run, now_t, ended=not state.is_ongoing)),
-        section("Loss", "", curve(run.losses, tuple(run.recoveries), from_zero=False)),
-        section(f"{run.rate_meter.unit.capitalize()} per second", "", curve(run.rates, (), from_zero=True)),
-    ]
-    if run.recoveries:
-        last = el("p", recovery_line(run.recoveries[-1]), class_="note")
-        sections.append(section("Recoveries", "", LEGEND, mttr_chart(tuple(run.recoveries)), last))
-    if run.lines:
-        news = [el("li", str(line), class_=str(line.tone)) for line in list(run.lines)[: -NEWS_MAX - 1 : -1]]
-        sections.append(section("News", "", el("ul", *news, class_="news")))
-    return join(sections)
+    return render(
+        "reports/templates/live_part.html",
+        headline=headline[:1].upper() + headline[1:],
+        is_bad=state.is_bad,
+        figures=_tiles(run, is_ongoing=state.is_ongoing),
+        grid=_grid(run, now_t, ended=not state.is_ongoing),
+        losses=curve(run.losses, tuple(run.recoveries), from_zero=False),
+        unit=run.rate_meter.unit,
+        rates=curve(run.rates, (), from_zero=True),
+        recoveries=tuple(run.recoveries),
+        news=list(run.lines)[: -NEWS_MAX - 1 : -1],
+        charts=charts,
+        recovery_line=recovery_line,
+    )
 
 
-def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
+def _tiles(run: LiveRun, *, is_ongoing: bool) -> list[Tile]:
     """Return the key figures at the top of the live page, such as step, loss, rate and goodput, as far as known."""
     of_loop = f"loop {run.loop} ends at" if run.loop else "of"
     step_remark = f"{of_loop} {run.total_steps:,}" if run.total_steps else ""
     rate, _, unit = run.rate_meter.rate_text().partition(" ")
-    tiles = [("Step", f"{run.step:,}", step_remark)]
+    tiles = [Tile("Step", f"{run.step:,}", step_remark)]
     if is_ongoing and (left_s := run.left_s) is not None:
-        tiles.append(("Time left", time_left(left_s), "in this loop" if run.loop else ""))
+        tiles.append(Tile("Time left", time_left(left_s), "in this loop" if run.loop else ""))
     if run.loss is not None:
-        tiles.append(("Loss", f"{run.loss:.4f}", ""))
+        tiles.append(Tile("Loss", f"{run.loss:.4f}"))
     if rate:
-        tiles.append(("Rate", rate, unit))
+        tiles.append(Tile("Rate", rate, unit))
     if is_ongoing:
-        tiles.append(("Workers", f"{run.num_training}", f"{counted(run.num_spares, 'spare')} waiting"))
+        tiles.append(Tile("Workers", f"{run.num_training}", f"{counted(run.num_spares, 'spare')} waiting"))
     if run.goodput is not None:
-        tiles.append(("Goodput", percent(run.goodput), counted(len(run.mttrs_s), "failure")))
-    return el("dl", *(markup.tile(*tile) for tile in tiles), class_="tiles")
+        tiles.append(Tile("Goodput", percent(run.goodput), counted(len(run.mttrs_s), "failure")))
+    return tiles
 
 
 def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
@@ -141,5 +126,5 @@ def curve(points: Sequence[tuple[float, float]], recoveries: Sequence[MeasuredRe
     steps = markup.x_labels(x, HEIGHT - BOTTOM, lambda v: f"{v:,.0f}", 8, whole=True)
     line = el("path", d=path([(x(step), y(value)) for step, value in points]), class_="loss", fill="none")
     shown = [recovery for recovery in recoveries if x.low <= recovery.step + 1 <= x.high]
-    marks = fault_marks(shown, x, TOP, HEIGHT - BOTTOM)
+    marks = charts.fault_marks(shown, x, TOP, HEIGHT - BOTTOM)
     return figure(HEIGHT, markup.y_grid(x, y, lambda v: f"{v:,g}"), steps, marks, line)

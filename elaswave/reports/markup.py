@@ -1,18 +1,14 @@
-"""Builds HTML and SVG in which everything is escaped unless it was built here too."""
+"""Builds the elements of SVG charts, in which everything is escaped unless it is `Markup`."""
 
-import html
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
-STYLE = Path(__file__).with_name("page.css")
+from markupsafe import Markup, escape
 
-
-class Markup(str):
-    """Text that is markup already; plain `str` is escaped wherever it is put."""
-
-    __slots__ = ()
+WIDTH = 960.0
+LEFT = 64.0
+RIGHT = 16.0
 
 
 def el(name: str, *children: str, **attributes: object) -> Markup:
@@ -21,74 +17,13 @@ def el(name: str, *children: str, **attributes: object) -> Markup:
     for key, value in attributes.items():
         if value is not None:
             text = f"{value:.2f}".rstrip("0").rstrip(".") if isinstance(value, float) else str(value)
-            shown += f' {key.rstrip("_")}="{html.escape(text)}"'
+            shown += f' {key.rstrip("_")}="{escape(text)}"'
     return Markup(f"<{name}{shown}>{join(children)}</{name}>")
 
 
-def join(children: Sequence[str], between: str = "") -> Markup:
-    """Join pieces of a page, escaping those that are not `Markup` already."""
-    return Markup(between.join(c if isinstance(c, Markup) else html.escape(c) for c in children))
-
-
-UNWRAPPED_MAX = 22  # characters of a cell that stays on one line
-ROWS_MAX = 200  # rows of a table on the page; `report.json` has all
-
-
-def document(title: str, *body: str) -> str:
-    """Return a whole page as HTML text that needs no other file."""
-    head = el(
-        "head",
-        Markup('<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">'),
-        el("title", title),
-        el("style", Markup(STYLE.read_text(encoding="utf-8"))),
-    )
-    return f"<!doctype html>\n{el('html', head, el('body', *body), lang='en')}\n"
-
-
-def section(title: str, note: str, *children: str) -> Markup:
-    return el("section", el("h2", title), *([el("p", note, class_="note")] if note else []), *children)
-
-
-def collapsible(title: str, *children: str) -> Markup:
-    return el("details", el("summary", title), *children)
-
-
-def legend(prefix: str, names: Mapping[str, str]) -> Markup:
-    """Return a legend of names with their colours. Each key of `names`, after `prefix`, is the colour's CSS class."""
-    keys = (el("li", el("i", class_=f"{prefix}{key}"), name) for key, name in names.items())
-    return el("ul", *keys, class_="legend")
-
-
-def tile(name: str, value: str, about: str, tone: str = "") -> Markup:
-    """Return a tile that shows a value with its name and a remark; the tone is `good`, `bad` or empty."""
-    return el("div", el("dt", name), el("dd", value), el("p", about), class_=f"tile {tone}".strip())
-
-
-def table(
-    header: Sequence[str], rows: Sequence[Sequence[str]], left: Sequence[int] = (), strong: Sequence[int] = ()
-) -> Markup:
-    """Make a table. `left`: columns whose text begins at the left; `strong`: columns in bold.
-
-    Long cells wrap. On a narrow screen each row is a card, whose cells are labelled with their `data-title`.
-    """
-
-    def cell(i: int, text: str) -> Markup:
-        classes = "l " * (i in left) + "strong " * (i in strong) + "wrap" * (len(text) > UNWRAPPED_MAX)
-        return el("td", text, class_=classes.strip() or None, **{"data-title": header[i] or None})
-
-    head = el("tr", *(el("th", name, class_="l" if i in left else None) for i, name in enumerate(header)))
-    body = [el("tr", *(cell(i, text) for i, text in enumerate(row))) for row in rows]
-    has_header = any(header)
-    return el(
-        "div",
-        el("table", *([head] if has_header else []), *body, class_="rows" if has_header else "facts"),
-        class_="scroll",
-    )
-
-
-WIDTH = 960.0
-LEFT = 64.0
-RIGHT = 16.0
+def join(children: Iterable[str]) -> Markup:
+    """Join pieces of a picture, escaping those that are not `Markup` already."""
+    return Markup().join(children)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,89 +1,95 @@
-"""The page about a run: text, charts and evidence in a single file."""
+"""The figures, sentences and rows of the page about a run, which `templates/report.html` lays out."""
 
 import re
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from statistics import median
+from typing import NamedTuple
+
+from markupsafe import Markup
 
 from elaswave.base.formatting import counted, duration, milliseconds, numbered, percent, size
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME
 from elaswave.reports import charts
 from elaswave.reports.comparison import Verdict
 from elaswave.reports.held_out import accuracy_text, by_set, held_out_summary, loss_text, perplexity_text
-from elaswave.reports.history import config_toml, faults_toml
+from elaswave.reports.history import History, config_toml, faults_toml
 from elaswave.reports.live_page import curve
-from elaswave.reports.markup import ROWS_MAX, Markup, collapsible, document, el, legend, section, table, tile
-from elaswave.reports.mttr import MeasuredRecovery, Repair
+from elaswave.reports.mttr import MeasuredRecovery, PlannedChange, Repair
 from elaswave.reports.mttr_text import PART_TITLES, total_text
 from elaswave.reports.script_report import RESTARTS_HEADER, restart_row, script_facts
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.state import RunStatus
 from elaswave.reports.summary import RunReport, backends_text, devices_text, energy_text, rechecks_text, snapshots_text
+from elaswave.reports.templating import Tile, render
 from elaswave.reports.throughput_text import left_columns, period_notes, period_rows
 from elaswave.reports.timeline import rank_plans, windows
-from elaswave.run.event_fields import COLUMNS
+from elaswave.run.event_fields import COLUMNS, HeldOut
 from elaswave.run.event_reading import is_time
 from elaswave.run.events import Phase
 
+ROWS_MAX = 200  # rows of a table on the page; `report.json` has all
 PICTURES_MAX = 3  # recoveries whose steps and plan are drawn
 ESTIMATED_TIMES = ("silence", "phase")  # sources of the time of a failure that nothing has recorded
 # in stored runs of earlier releases; it may promise a replacement that never came
 _OLD_CHOICE = re.compile(r"(^|; )(shrink|wait): .*")
 
-MEMBERS_LEGEND = {
-    "own": "first worker of a rank",
-    "later": "replacement",
-    "window": "from a failure to the end of its step",
-}
+
+class Table(NamedTuple):
+    """The arguments of the templates' `table`, for one whose columns depend on the run."""
+
+    header: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    left: Sequence[int]
+    strong: Sequence[int] = ()
 
 
 def page(report: RunReport) -> str:
     """Return the whole of `report.html` for a run."""
-    if (script := report.history.run.script) is not None:
-        return _page_of_script(report, script)
-    sections = [_header(report), _tiles(report), _periods(report), _loss(report), _held_out(report), _members(report)]
-    if report.recoveries:
-        sections += [_recoveries(report), *_steps_around(report)]
-    if report.repairs:
-        sections.append(_repairs(report))
-    if report.changes:
-        sections.append(_changes(report))
-    origin = "Made from the events in this folder. "
-    footer = el("footer", origin, el("code", "trace.json"), " opens in ui.perfetto.dev.")
-    main = el("main", *sections, _evidence(report), _reproduce(report), footer, class_="report")
-    return document(f"{report.history.name or 'run'}: ElasWave report", main)
+    history = report.history
+    if history.run.script is not None:
+        return _page_of_script(report, history.run.script)
+    return render(
+        "reports/templates/report.html",
+        report=report,
+        charts=charts,
+        started=datetime.fromtimestamp(history.started_t, UTC),
+        headline=_headline(report),
+        lead=_lead(report),
+        figures=_tiles(report),
+        periods=_periods(report) if report.throughput.periods else None,
+        period_notes=period_notes(report.throughput, ROWS_MAX),
+        held_out_summaries=map(held_out_summary, by_set(history.held_out).values()),
+        evaluations=[*map(_evaluation_row, history.held_out[-ROWS_MAX:])],
+        times_header=["failed", "step", *PART_TITLES, "total", "usual step"],
+        recovery_times=map(_times_row, report.recoveries[:ROWS_MAX]),
+        recovery_costs=map(_cost_row, report.recoveries[:ROWS_MAX]),
+        pictures=[*_pictures(report)],
+        repairs=[_repair_row(repair, history.started_t) for repair in report.repairs[:ROWS_MAX]],
+        changes=[*map(_change_row, report.changes[:ROWS_MAX])],
+        totals=_totals(report),
+        workers=_workers(report),
+        views=_view_rows(history),
+        notes=_note_rows(history),
+        command=history.command or _command_with_files(history),
+        files=_files(history),
+    )
 
 
 def _page_of_script(report: RunReport, script: ScriptRun) -> str:
     """Return the page for an unedited script whose processes all restart after a failure."""
     run = report.history.run
-    header = el(
-        "header",
-        el("p", "ElasWave  ·  ", el("b", script.name), class_="eyebrow"),
-        el("h1", f"{str(report.status).capitalize()}, with {counted(len(script.restarts), 'restart')}."),
-        el("p", "All processes of this script restart after a failure, from its own checkpoints.", class_="lead"),
-    )
     failures = [("failure", failure) for failure in report.failures]
     warnings = [(note.kind, note.text) for note in report.history.notes[:ROWS_MAX] if note.kind == "warning"]
-    sections = [
-        section("Results", "", table(["", ""], [*failures, *script_facts(run, script), *warnings], left=(0, 1))),
-        section("Steps per second", "By step, with evaluations and saves.", curve(run.rates, (), from_zero=True)),
-    ]
-    if rows := [restart_row(restart) for restart in script.restarts[:ROWS_MAX]]:
-        note = "MTTR runs from the fault to the next step; the time to repeat lost steps lowers the goodput."
-        sections.append(section("Restarts", note, table(RESTARTS_HEADER, rows, left=(0,))))
-    return document(f"{script.name}: ElasWave report", el("main", header, *sections))
-
-
-def _header(report: RunReport) -> Markup:
-    """Return the top of the HTML report: the run's name and time, the headline, a summary, and any failures."""
-    history = report.history
-    started = datetime.fromtimestamp(history.started_t, UTC).strftime("%d %B %Y, %H:%M UTC")
-    wall = duration(history.ended_t - history.started_t)
-    top = el("p", "ElasWave  ·  ", el("b", history.name or "run"), f"  ·  {started}  ·  {wall}", class_="eyebrow")
-    pieces = [top, el("h1", _headline(report)), el("p", _lead(report), class_="lead")]
-    if report.failures:
-        pieces.append(el("ul", *(el("li", failure) for failure in report.failures), class_="failures"))
-    return el("header", *pieces)
+    return render(
+        "reports/templates/script_report.html",
+        script=script,
+        status=report.status,
+        results=[*failures, *script_facts(run, script), *warnings],
+        rates=curve(run.rates, (), from_zero=True),
+        restarts_header=RESTARTS_HEADER,
+        restarts=[*map(restart_row, script.restarts[:ROWS_MAX])],
+    )
 
 
 def _headline(report: RunReport) -> str:
@@ -119,7 +125,7 @@ def _lead(report: RunReport) -> str:
     return first + middle + end
 
 
-def _tiles(report: RunReport) -> Markup:
+def _tiles(report: RunReport) -> list[Tile]:
     """Return the key figures at the top of the report, such as time to recover, lost samples and throughput."""
     ledger = report.ledger
     mttrs_s = report.mttrs_s
@@ -129,112 +135,53 @@ def _tiles(report: RunReport) -> Markup:
     steps = ledger.steps
     if len(mttrs_s) > 1:
         about = f"worst {duration(max(mttrs_s))} of {len(mttrs_s)}"
-        tiles.append(tile("MTTR, median", duration(median(mttrs_s)), about))
+        tiles.append(Tile("MTTR, median", duration(median(mttrs_s)), about))
     elif mttrs_s:
-        tiles.append(tile("MTTR", duration(mttrs_s[0]), "from the failure to the end of its step"))
+        tiles.append(Tile("MTTR", duration(mttrs_s[0]), "from the failure to the end of its step"))
     about = f"{ledger.samples:,} trained, {twice} twice"
-    tiles.append(tile(f"{ledger.unit.capitalize()} lost", f"{lost:,}", about, "bad" if lost or twice else "good"))
+    tiles.append(Tile(f"{ledger.unit.capitalize()} lost", f"{lost:,}", about, "bad" if lost or twice else "good"))
     target = report.steps_text() if report.target_steps else "no target known"
-    tiles.append(tile("Steps committed", f"{report.last_step:,}", target, "bad" if report.status.is_bad else ""))
+    tiles.append(Tile("Steps committed", f"{report.last_step:,}", target, "bad" if report.status.is_bad else ""))
     if (comparison := report.comparison) is not None:
         about = f"of {comparison.common_steps:,} steps, to the reference run"
         tone = "good" if comparison.verdict is Verdict.EQUAL else "bad"
-        tiles.append(tile("Bitwise identical", f"{comparison.equal_steps:,}", about, tone))
+        tiles.append(Tile("Bitwise identical", f"{comparison.equal_steps:,}", about, tone))
     elif steps:
         agree = ledger.num_steps - len(ledger.disagreements)
         about = f"of {ledger.num_steps:,} losses and digests"
-        tiles.append(tile("Ranks agree on", f"{agree:,}", about, "bad" if ledger.disagreements else "good"))
+        tiles.append(Tile("Ranks agree on", f"{agree:,}", about, "bad" if ledger.disagreements else "good"))
     if report.rate_text():
         rate, _, unit = report.rate_text().partition(" ")
         goodput = report.history.run.goodput
         about = ", ".join(filter(None, (unit, report.healthy_share_text())))
-        tiles.append(tile("Throughput", rate, about + ("" if goodput is None else f"; goodput {percent(goodput)}")))
+        tiles.append(Tile("Throughput", rate, about + ("" if goodput is None else f"; goodput {percent(goodput)}")))
     if steps and steps[-1].loss is not None:
         first = "-" if steps[0].loss is None else f"{steps[0].loss:.4f}"
-        tiles.append(tile("Final loss", f"{steps[-1].loss:.4f}", f"from {first}"))
-    return el("dl", *tiles, class_="tiles")
+        tiles.append(Tile("Final loss", f"{steps[-1].loss:.4f}", f"from {first}"))
+    return tiles
 
 
-def _periods(report: RunReport) -> Markup:
-    """Return the section with the throughput of each period between two changes of workers or plan."""
-    if not report.throughput.periods:
-        return Markup("")
+def _periods(report: RunReport) -> Table:
+    """Return the throughput of each period between two changes of workers or plan."""
     header, rows = period_rows(report.throughput, report.rate_unit, ROWS_MAX)
-    notes = [
-        "Each row is a period between two changes, with the rate of its median step.",
-        "Goodput is the share of the time that was not lost to interruptions.",
-        *period_notes(report.throughput, ROWS_MAX),
-    ]
     rate_column = [index for index, title in enumerate(header) if title == f"{report.rate_unit}/s"]
-    return section("Throughput", " ".join(notes), table(header, rows, left_columns(header), rate_column))
+    return Table(header, rows, left_columns(header), rate_column)
 
 
-def _held_out(report: RunReport) -> Markup:
-    """Return the section with the evaluations on held-out data; empty if there were none."""
-    results = report.history.held_out
-    if not results:
-        return Markup("")
-    summaries = (el("li", held_out_summary(series)) for series in by_set(results).values())
-    rows = [
-        [str(x.step), loss_text(x), perplexity_text(x), accuracy_text(x), f"{x.samples:,}", x.name]
-        for x in results[-ROWS_MAX:]
-    ]
-    title = "All evaluations" if len(results) <= ROWS_MAX else f"The last {ROWS_MAX} evaluations"
-    header = ["after step", "loss", "perplexity", "accuracy", "samples", "set"]
-    evaluations = collapsible(title, table(header, rows, left=(5,)))
-    return section("Held-out data", "These samples were never trained on.", el("ul", *summaries), evaluations)
+def _evaluation_row(result: HeldOut) -> list[str]:
+    figures = loss_text(result), perplexity_text(result), accuracy_text(result)
+    return [str(result.step), *figures, f"{result.samples:,}", result.name]
 
 
-def _loss(report: RunReport) -> Markup:
-    keys = {"own": "this run"} | ({} if report.reference is None else {"ref": "reference run"})
-    note = "Mean over the whole batch of each step; dashed lines mark failures."
-    return section("Loss", note, legend("k-", keys), charts.loss_chart(report))
+def _times_row(recovery: MeasuredRecovery) -> list[str]:
+    phases_s = (recovery.phases_s.get(str(phase)) for phase in Phase)
+    spent = *map(milliseconds, (*phases_s, recovery.redo_s)), total_text(recovery), milliseconds(recovery.usual_step_s)
+    return [numbered("rank", recovery.lost_ranks), str(recovery.step + 1), *spent]
 
 
-def _members(report: RunReport) -> Markup:
-    """Return the section that draws which worker held each rank over time, and the throughput below it."""
-    return section(
-        "Workers and throughput",
-        "A rank is a slot, and a worker is the process that holds it. Each change of workers begins a new view.",
-        legend("k-", MEMBERS_LEGEND),
-        charts.members_chart(report),
-        el("h3", f"{report.rate_unit.capitalize()} per second, step by step"),
-        charts.throughput_chart(report),
-    )
-
-
-def _recoveries(report: RunReport) -> Markup:
-    """Return the section about recoveries: a chart and a table of their phases, and a table of their costs."""
-    note = (
-        "The time from a failure until the slowest survivor has finished the interrupted step (MTTR), divided into its "
-        "phases. Recomputed work includes the whole share of failed workers, whose progress is unknown."
-    )
-    header = ["failed", "step", *PART_TITLES, "total", "usual step"]
-    time_rows = []
-    cost_rows = []
-    for recovery in report.recoveries[:ROWS_MAX]:
-        phases = (recovery.phases_s.get(str(phase)) for phase in Phase)
-        spent = (
-            *map(milliseconds, (*phases, recovery.redo_s)),
-            total_text(recovery),
-            milliseconds(recovery.usual_step_s),
-        )
-        failure = numbered("rank", recovery.lost_ranks), str(recovery.step + 1)
-        time_rows.append([*failure, *spent])
-        plan = _OLD_CHOICE.sub("", recovery.plan)  # removes a misleading remark that earlier releases stored
-        cost = _recomputed_text(recovery), size(recovery.bytes_moved)
-        cost_rows.append([*failure, _failure_time(recovery), recovery.cause, *cost, plan])
-    cost_header = ["failed", "step", "time, UTC", "why", "recomputed", "state moved", "plan"]
-    return section(
-        "Recoveries",
-        note,
-        charts.LEGEND,
-        charts.mttr_chart(report.recoveries),
-        el("h3", "In milliseconds"),
-        table(header, time_rows, left=(0,), strong=(len(header) - 2,)),
-        el("h3", "Cost"),
-        table(cost_header, cost_rows, left=(0, 3, 4, 6)),
-    )
+def _cost_row(recovery: MeasuredRecovery) -> list[str]:
+    failure = numbered("rank", recovery.lost_ranks), str(recovery.step + 1), _failure_time(recovery), recovery.cause
+    return [*failure, _recomputed_text(recovery), size(recovery.bytes_moved), _OLD_CHOICE.sub("", recovery.plan)]
 
 
 def _failure_time(recovery: MeasuredRecovery) -> str:
@@ -245,12 +192,11 @@ def _failure_time(recovery: MeasuredRecovery) -> str:
     return f"about {time}" if recovery.fault_time_source in ESTIMATED_TIMES else time
 
 
-def _steps_around(report: RunReport) -> list[Markup]:
-    """Return the section that draws what each rank did around a recovery, and the new plan.
+def _pictures(report: RunReport) -> Iterator[tuple[str, list[Markup]]]:
+    """Yield the titles and charts of what each rank did around a recovery, and of the new plan.
 
-    It shows those of the first `PICTURES_MAX` recoveries that the events tell enough of.
+    They are of those of the first `PICTURES_MAX` recoveries that the events tell enough of.
     """
-    pieces: list[Markup] = []
     for recovery in report.recoveries[:PICTURES_MAX]:
         shown = windows(report.history, recovery)
         planned = rank_plans(report.history, recovery)
@@ -259,15 +205,9 @@ def _steps_around(report: RunReport) -> list[Markup]:
             before, after = report.busy.around(recovery)
             if before is not None and after is not None:
                 failure += f": workers computed {percent(before)} of the time before, {percent(after)} after"
-            pieces.append(el("h3", failure))
-            pieces += map(charts.window_chart, shown)
+            yield failure, [*map(charts.window_chart, shown)]
         if planned:
-            pieces += [el("h3", f"The plan from step {recovery.step + 1}: layers by rank"), charts.plan_chart(planned)]
-    note = (
-        "Each lane is a worker. Times are wall times: with more workers than cores, workers also wait for cores. "
-        "Outlines in a plan are layers that a worker held before."
-    )
-    return [section("Steps around a recovery", note, charts.TIMELINE_LEGEND, *pieces)] if pieces else []
+            yield f"The plan from step {recovery.step + 1}: layers by rank", [charts.plan_chart(planned)]
 
 
 def _recomputed_text(recovery: MeasuredRecovery | Repair) -> str:
@@ -276,67 +216,27 @@ def _recomputed_text(recovery: MeasuredRecovery | Repair) -> str:
     return f"{percent(recovery.recomputed_share)} of a step's work, spread over {recovery.recomputed} micro-batches"
 
 
-def _repairs(report: RunReport) -> Markup:
-    """Return the section that lists each repair of corrupted state from snapshots."""
-    start_t = report.history.started_t
-    rows = []
-    for repair in report.repairs[:ROWS_MAX]:
-        stall = milliseconds(repair.stall_s)
-        damaged = "; ".join(repair.found) or "-"
-        rows.append(
-            [
-                f"{repair.t - start_t:.2f} s",
-                str(repair.step + 1),
-                repair.cause,
-                stall,
-                _recomputed_text(repair),
-                damaged,
-            ]
-        )
-    header = ["time", "from step", "found", "delay, ms", "recomputed", "damaged"]
-    note = "State with a wrong digest; it was restored from intact snapshots."
-    return section("Repaired corruption", note, table(header, rows, left=(2, 5)))
+def _repair_row(repair: Repair, start_t: float) -> list[str]:
+    cost = milliseconds(repair.stall_s), _recomputed_text(repair)
+    return [f"{repair.t - start_t:.2f} s", str(repair.step + 1), repair.cause, *cost, "; ".join(repair.found) or "-"]
 
 
-def _changes(report: RunReport) -> Markup:
-    """Return the section that lists the joins and planned leaves, with the delay that each has cost."""
-    rows = []
-    for change in report.changes[:ROWS_MAX]:
-        stall = milliseconds(change.stall_s)
-        moved = size(change.bytes_moved)
-        plan = _OLD_CHOICE.sub("", change.plan)  # removes a misleading remark that earlier releases stored
-        rows.append([change.cause, str(change.step + 1), str(change.members), stall, moved, plan])
-    header = ["change", "from step", "workers", "delay, ms", "state moved", "plan"]
-    note = "Joins and planned leaves take effect between two steps, and interrupt no worker."
-    return section("Planned changes", note, table(header, rows, left=(0, 5)))
+def _change_row(change: PlannedChange) -> list[str]:
+    cost = milliseconds(change.stall_s), size(change.bytes_moved)
+    return [change.cause, str(change.step + 1), str(change.members), *cost, _OLD_CHOICE.sub("", change.plan)]
 
 
-def _evidence(report: RunReport) -> Markup:
-    """Return the section with the data behind the verdict: totals, workers, views, and notes such as errors."""
-    history = report.history
-    start_t = report.history.started_t
-    views = [
-        [
-            f"{view.t - start_t:.3f} s",
-            str(view.epoch),
-            str(len(view.members)),
-            view.reason + ("; paused" if view.paused else ""),
-        ]
-        for view in history.views[:ROWS_MAX]
+def _view_rows(history: History) -> Iterator[list[str]]:
+    for view in history.views[:ROWS_MAX]:
+        reason = view.reason + ("; paused" if view.paused else "")
+        yield [f"{view.t - history.started_t:.3f} s", str(view.epoch), str(len(view.members)), reason]
+
+
+def _note_rows(history: History) -> list[list[str]]:
+    return [
+        [f"{note.t - history.started_t:.2f} s", note.kind, "-" if note.rank is None else str(note.rank), note.text]
+        for note in history.notes[:ROWS_MAX]
     ]
-    pieces = [
-        table(["", ""], _totals(report), left=(0, 1)),
-        _table_of_workers(report),
-        collapsible("Views: who was in the job", table(["time", "view", "members", "reason"], views, left=(3,))),
-    ]
-    if history.notes:
-        notes = [
-            [f"{note.t - start_t:.2f} s", note.kind, "-" if note.rank is None else str(note.rank), note.text]
-            for note in history.notes[:ROWS_MAX]
-        ]
-        title = "Errors, corruption, stragglers and checkpoints"
-        pieces.append(collapsible(title, table(["time", "kind", "rank", ""], notes, left=(1, 3))))
-    return section("Evidence", "Totals from the commits of all ranks.", *pieces)
 
 
 def _totals(report: RunReport) -> list[list[str]]:
@@ -378,7 +278,7 @@ def _totals(report: RunReport) -> list[list[str]]:
     ]
 
 
-def _table_of_workers(report: RunReport) -> Markup:
+def _workers(report: RunReport) -> Table:
     """Return a table with a row for each worker process: when it joined and left, its figures, and how it ended."""
     shown = {
         name: column for name, column in COLUMNS.items() if any(name in figures for figures in report.figures.values())
@@ -398,19 +298,24 @@ def _table_of_workers(report: RunReport) -> Markup:
         )
     titles = [column.title for column in shown.values()]
     header = ["rank", "worker", "pid", "joined after step", "left after step", *titles, ""]
-    return collapsible("Workers", table(header, rows, left=(1, len(header) - 1)))
+    return Table(header, rows, left=(1, len(header) - 1))
 
 
-def _reproduce(report: RunReport) -> Markup:
-    """Return the section that tells how to repeat the run: its command, its config and its faults."""
-    history = report.history
-    is_of_script = history.setting("model", "name") in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME)
+def _is_of_script(history: History) -> bool:
+    return history.setting("model", "name") in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME)
+
+
+def _command_with_files(history: History) -> str:
+    """Return the command that repeats a run from its `_files`; empty for that of a script."""
     faults = " --faults faults.toml" if history.faults else ""
-    from_files = "" if is_of_script else f"elaswave launch run.toml --workers {report.history.first_size}{faults}"
-    pieces = [el("pre", command)] if (command := history.command or from_files) else []
-    if history.config and not is_of_script:  # a script has its own model, data and optimizer
-        pieces.append(collapsible("run.toml", el("pre", config_toml(history.config))))
+    return "" if _is_of_script(history) else f"elaswave launch run.toml --workers {history.first_size}{faults}"
+
+
+def _files(history: History) -> dict[str, str]:
+    """Return the texts of a run's config and faults, by their files' names."""
+    files = {}
+    if history.config and not _is_of_script(history):  # a script has its own model, data and optimizer
+        files["run.toml"] = config_toml(history.config)
     if history.faults:
-        pieces.append(collapsible("faults.toml", el("pre", faults_toml(history.faults))))
-    note = "The command that has started it." if history.command else "The same settings and the same faults."
-    return section("Run it again", note, *pieces) if pieces else Markup("")
+        files["faults.toml"] = faults_toml(history.faults)
+    return files

@@ -2,7 +2,9 @@
 
 from dataclasses import dataclass
 
-from elaswave.reports.markup import Markup, el
+from markupsafe import Markup
+
+from elaswave.reports.markup import el
 
 WIDTH = 880
 LINE_HEIGHT = 19

@@ -16,13 +16,16 @@ import sys
 import tempfile
 from pathlib import Path
 
+from markupsafe import Markup
+
 from elaswave.reports import charts
-from elaswave.reports.markup import LEFT, STYLE, WIDTH, Markup, el
+from elaswave.reports.markup import LEFT, WIDTH, el
 from elaswave.reports.runs import write_report
 from elaswave.reports.timeline import Window, windows
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE_SIZE = "1100,708"
+STYLE = Path(charts.__file__).with_name("page.css")
 LEGEND_HEIGHT = 34.0
 LETTER_WIDTH = 6.5
 

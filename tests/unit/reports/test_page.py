@@ -5,6 +5,7 @@ import re
 import tomllib
 
 import pytest
+from markupsafe import Markup
 from support.events import CONFIG, Kill, MadeUpRun, as_json
 from support.pages import texts_of
 
@@ -12,7 +13,7 @@ from elaswave.config import from_mapping
 from elaswave.faults.scenario import Scenario
 from elaswave.reports.chrome_trace import trace
 from elaswave.reports.history import RecordedFault, build_history, config_toml, faults_toml
-from elaswave.reports.markup import Markup, el, join, nice_ticks
+from elaswave.reports.markup import el, join, nice_ticks
 from elaswave.reports.page import page
 from elaswave.reports.rate_meter import downsample
 from elaswave.reports.summary import build_report
@@ -140,7 +141,7 @@ def test_the_faults_shown_are_a_scenario():
 
 
 def test_markup_escapes_what_it_did_not_build():
-    assert el("a", "<", Markup("<b>"), title='"<') == '<a title="&quot;&lt;">&lt;<b></a>'
+    assert el("a", "<", Markup("<b>"), title='"<') == '<a title="&#34;&lt;">&lt;<b></a>'
     assert join(["<", el("i")]) == "&lt;<i></i>"
 
 

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Iterator, Sequence
 
+from markupsafe import Markup
+
 from elaswave.base.formatting import duration, percent
 from elaswave.lab.bench import snapshot
 from elaswave.lab.bench.harness.result import TARGETS_HEADER, Metrics, machine_text, target_rows
@@ -9,48 +11,35 @@ from elaswave.lab.bench.parts import throughput_jobs as jobs
 from elaswave.lab.bench.parts.paper_claims import HEADER, Claim, StoredResult, kills_by_size
 from elaswave.lab.bench.throughput import OURS
 from elaswave.lab.bench.workloads import sizes
-from elaswave.reports.charts import LEGEND, SEGMENTS, Bar, Box, bar_chart, phase_boxes, time_label
-from elaswave.reports.markup import Markup, collapsible, document, el, empty, section, table
+from elaswave.reports.charts import SEGMENT_NAMES, SEGMENTS, Bar, Box, bar_chart, phase_boxes, time_label
+from elaswave.reports.markup import el
+from elaswave.reports.templating import render
 
-TITLE = "The paper's claims, measured again"
-LEAD = (
-    "ElasWave: An Elastic-Native System for Scalable Hybrid-Parallel Training (arXiv 2510.00606) was evaluated on 96 "
-    "NPUs. These figures are of CPU processes on one machine, so they can't confirm or refute its own. In the rows on "
-    "throughput, ReCycle and TorchFT are our versions of their policies."
-)
 NAMES_WIDTH = 230.0
+Charts = Iterator[tuple[str, Markup]]  # each with its title
 
 
 def page(claims: Sequence[Claim], results: Sequence[StoredResult]) -> str:
     """Return the HTML page with the table of claims, charts of the results, and each result's method and targets."""
 
-    def charts(bench: str, draw: Callable[[StoredResult], Iterator[Markup]]) -> list[Markup]:
+    def charts(bench: str, draw: Callable[[StoredResult], Charts]) -> list[tuple[str, Markup]]:
         ordered = sorted(results, key=lambda result: result.config.get("sizes", []))
-        drawn = [part for result in ordered if result.bench == bench for part in draw(result)]
-        return drawn or [empty("not measured")]
+        return [chart for result in ordered if result.bench == bench for chart in draw(result)]
 
-    rows = [[claim.what, claim.paper, _our_figure_cell(claim)] for claim in claims]
-    lost_caption = (
-        "Beyond healthy steps, until the replacement has taken part in a step; lower is better. These times use "
-        "shortcuts that only CPUs have. The limit is the time to copy the failed worker's state once over loopback."
+    return render(
+        "lab/bench/parts/paper_page.html",
+        claims_header=HEADER[:3],
+        claims=[[claim.what, claim.paper, _our_figure_cell(claim)] for claim in claims],
+        time_lost=charts("mttr", _time_lost),
+        segment_names=SEGMENT_NAMES,
+        phases=charts("mttr", _phases),
+        throughput=charts("throughput", _throughput),
+        snapshots=charts("snapshot", _snapshots),
+        results=results,
+        machine_text=machine_text,
+        targets_header=TARGETS_HEADER,
+        target_rows=target_rows,
     )
-    phases_caption = "From the kill to the survivors' next step; lower is better."
-    throughput_caption = (
-        "As a share of what the workers could do, going by our healthy job without DVFS; higher is better. Real jobs, "
-        "whose layers sleep for their modelled time. With DVFS, or with fewer workers on the same cores, it may exceed "
-        "100 %."
-    )
-    main = el(
-        "main",
-        el("header", el("h1", TITLE), el("p", LEAD, class_="lead")),
-        section("Claims", "", table(HEADER[:3], rows, left=range(3))),
-        section("Time lost by a kill", lost_caption, *charts("mttr", _time_lost)),
-        section("Recovery by phase", phases_caption, LEGEND, *charts("mttr", _phases)),
-        section("Throughput", throughput_caption, *charts("throughput", _throughput)),
-        section("Snapshots", "The time that they add to a step. Lower is better.", *charts("snapshot", _snapshots)),
-        section("Method and targets", "", *map(_details, results)),
-    )
-    return document(TITLE, main)
 
 
 def _our_figure_cell(claim: Claim) -> Markup:
@@ -70,11 +59,12 @@ def _bar(name: str, value: float, note: str, *, is_ours: bool) -> Bar:
     return Bar(name, [Box(0.0, max(0.0, value), "t-forward" if is_ours else "t-shared", note, inset=6)], note)
 
 
-def _titled_chart(title: str, bars: Sequence[Bar], label: Callable[[float], str]) -> list[Markup]:
-    return [el("h3", title), bar_chart(bars, label, NAMES_WIDTH)] if bars else []
+def _titled_chart(title: str, bars: Sequence[Bar], label: Callable[[float], str]) -> Charts:
+    if bars:
+        yield title, bar_chart(bars, label, NAMES_WIDTH)
 
 
-def _time_lost(result: StoredResult) -> Iterator[Markup]:
+def _time_lost(result: StoredResult) -> Charts:
     """Yield a bar chart for each model size, of the time that a kill costs each contender."""
     for _, case in kills_by_size(result):
         bars = []
@@ -85,7 +75,7 @@ def _time_lost(result: StoredResult) -> Iterator[Markup]:
         yield from _titled_chart(case, bars, time_label)
 
 
-def _phases(result: StoredResult) -> Iterator[Markup]:
+def _phases(result: StoredResult) -> Charts:
     """Yield a bar chart for each model size, of each contender's recovery split into its phases."""
     for _, case in kills_by_size(result):
         bars = []
@@ -95,7 +85,7 @@ def _phases(result: StoredResult) -> Iterator[Markup]:
         yield from _titled_chart(case, bars, time_label)
 
 
-def _throughput(result: StoredResult) -> Iterator[Markup]:
+def _throughput(result: StoredResult) -> Charts:
     """Yield a bar chart for each grid and event, of each contender's throughput as a share of the best possible."""
     for grid in result.config.get("grids", ()):
         for case in (f"{grid}, {phase}" for phase in (jobs.FAILURE, jobs.SCALE_OUT, jobs.STRAGGLER)):
@@ -107,7 +97,7 @@ def _throughput(result: StoredResult) -> Iterator[Markup]:
             yield from _titled_chart(result.title(case), bars, percent)
 
 
-def _snapshots(result: StoredResult) -> Iterator[Markup]:
+def _snapshots(result: StoredResult) -> Charts:
     """Yield a bar chart of the time that snapshots add to a step, by model size."""
     bars = []
     for label in map(sizes.label, result.config.get("sizes", ())):
@@ -115,9 +105,3 @@ def _snapshots(result: StoredResult) -> Iterator[Markup]:
             added_s = metrics["added_step_ms"].median / 1e3
             bars.append(_bar(f"{label} parameters", added_s, duration(added_s), is_ours=True))
     yield from _titled_chart(f"{result.config['workers']} workers, two snapshots of each shard", bars, time_label)
-
-
-def _details(result: StoredResult) -> Markup:
-    """Render a result's machine, notes and targets as a collapsible section under its command."""
-    notes = el("ul", *(el("li", note) for note in (machine_text(result.machine), *map(result.title, result.notes))))
-    return collapsible(result.command, notes, table(TARGETS_HEADER, target_rows(result), [0]) if result.targets else "")
