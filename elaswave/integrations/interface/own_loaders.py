@@ -111,10 +111,13 @@ def _shallow_copy(thing: Any) -> Any:
         return thing
 
 
-def loader_of_job(own: Any, hook: LoaderHook, set_epoch: Callable[[Any, int], None], *, group_size: int = 1) -> Any:
+def loader_of_job(
+    own: Any, hook: LoaderHook, set_epoch: Callable[[Any, int], None], *, group_size: int = 1, by_steps: bool = False
+) -> Any:
     """Return a loader that reads every rank's own loader, given the one that the script has made for its `own` rank.
 
     That is a loader over `RankData`, unless a single rank can read `own` itself. `group_size` ranks get the same batch.
+    `by_steps`: no number of epochs ends a training over data without a length.
     """
     ranks = world.job_size // group_size
     if ranks == 1 and (has_stream(own) or not has_own_iteration(own)):
@@ -136,6 +139,7 @@ def loader_of_job(own: Any, hook: LoaderHook, set_epoch: Callable[[Any, int], No
         as_rank=as_rank,
         set_epoch=set_epoch,
         length=length,
+        may_start_over=by_steps and length is None,
     )
     return DataLoader(compared(data), batch_size=None)
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.places import ImitatedRank
+from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.world import World
 from elaswave.script.data.streams import NO_BATCH
 
@@ -19,8 +20,9 @@ WHILE_LOADING = (
 class RankLoading:
     """Loads data as a given rank."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, role: Role) -> None:
         self._world = world
+        self._role = role
 
     def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
         """Iterate over a stream whose code sees this rank and the world size, also in a loader's processes."""
@@ -31,9 +33,9 @@ class RankLoading:
         return self._world.as_rank(ImitatedRank(rank, self._gather_while_loading, is_loading=True))
 
     def _gather_while_loading(self, name: str, value: Any) -> list[Any]:
-        """Let a barrier pass during data loading, and raise NotElastic for any other collective."""
+        """Let a barrier pass during data loading, and refuse any other collective."""
         if name != "barrier":
-            raise NotElastic("a collective", name, *WHILE_LOADING)
+            self._role.refuse(NotElastic("a collective", name, *WHILE_LOADING))
         return [value] * self._world.job_size
 
 

@@ -100,4 +100,5 @@ def loader_for_job(trainer: Any, given: Any, hook: LoaderHook) -> Any:
     """Return the loader whose batches the job shares out."""
     if _gets_sampler(trainer, given) and not has_own_iteration(given):
         return given
-    return loader_of_job(of_present_rank(trainer, given), hook, _set_sampler_epoch)
+    by_steps = trainer.max_epochs in (None, -1) and not isinstance(trainer.limit_train_batches, int)
+    return loader_of_job(of_present_rank(trainer, given), hook, _set_sampler_epoch, by_steps=by_steps)

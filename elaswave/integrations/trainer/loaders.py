@@ -91,7 +91,7 @@ class EvaluationLoader(DataLoaderShard):
         rank = divided_work.rank_for_loop(world, evaluations, "the loop over an evaluation loader")
         if rank is None:
             if world.imitated is not None and world.is_loading:
-                raise NotElastic("a prepared loader", "read by another loader", *NESTED)
+                role.refuse(NotElastic("a prepared loader", "read by another loader", *NESTED))
             self._is_read_in_batches |= world.place is ScriptRegion.BATCH
             if not world.is_repeating:
                 role.tell(divided_work.ALL_BATCHES)
@@ -205,9 +205,9 @@ def whole_of(loader: Any) -> Any:
 
 
 def checked_whole_of(loader: Any) -> Any:
-    """Return `whole_of` a loader, and raise NotElastic if the script has changed only its rank's evaluation loader."""
+    """Return `whole_of` a loader, and refuse a script that has changed only its rank's evaluation loader."""
     if type(loader) is EvaluationLoader and _has_changed(loader, vars(loader)[ORIGIN]):
-        raise NotElastic("an evaluation loader", "changed after it was prepared", *CHANGED)
+        role.refuse(NotElastic("an evaluation loader", "changed after it was prepared", *CHANGED))
     return whole_of(loader)
 
 
@@ -228,7 +228,7 @@ def loader_for_job(own: Any, hook: LoaderHook, group_size: int) -> Any:
     if origin is not None and _is_divided_by_accelerate_alone(own, origin):
         return origin.whole
     set_epoch = _set_own_epoch if origin is None else _set_prepared_epoch
-    return loader_of_job(_unwrapped(own), hook, set_epoch, group_size=group_size)
+    return loader_of_job(_unwrapped(own), hook, set_epoch, group_size=group_size, by_steps=True)
 
 
 def _is_divided_by_accelerate_alone(rank_loader: Any, origin: Origin) -> bool:

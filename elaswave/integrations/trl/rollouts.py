@@ -216,9 +216,10 @@ class Rollouts(TrainerSteps):
         self._earlier_metrics = {name: list(values) for name, values in lists.items()}
         take_metrics(lists)
         if self.substeps_in(step) > 1 and has_hook(trainer, "on_substep_end"):
-            if self.micro_steps != 1:
-                raise NotElastic("a callback", "on_substep_end", *LATE_HOOKS)
-            self._runtime.pause_between_rounds(step)
+            if self.micro_steps == 1:
+                self._runtime.pause_between_rounds(step)
+            else:
+                role.refuse(NotElastic("a callback", "on_substep_end", *LATE_HOOKS))
         for inputs in step:
             if self._runtime.is_pause(inputs):
                 yield

@@ -21,6 +21,7 @@ class RankData(IterableDataset):
         as_rank: returns the context in which the script sees a rank.
         set_epoch: tells a loader its epoch, as the framework does.
         length: the number of batches that a rank's loader tells, if it does.
+        may_start_over: only a number of steps ends the training, so a rank may go on alone with its next pass.
         has_indices: a loader's batches follow from its batch sampler, so it can begin anywhere in an epoch.
         are_alike: all loaders have the same batches if they draw the same numbers, so each rank needs its own seed.
         digest: a digest of rank 0's first batch, as this process makes it.
@@ -35,6 +36,7 @@ class RankData(IterableDataset):
     length: int | None
     reads_own: bool = True
     is_new_worker: bool = False
+    may_start_over: bool = False
     has_indices: bool = False
     are_alike: bool = False
     digest: str = ""

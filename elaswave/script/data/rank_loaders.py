@@ -11,8 +11,9 @@ A script falls back at its start in these cases:
 - A loader begins with another batch each time that it is made, although the global generators are seeded.
 - The function that makes the loader, or the loader, calls a collective other than a barrier.
 
-If the loaders have no length, unequal numbers of batches show only at the epoch's end. Samples that the script's own
-sampler repeats to fill an epoch count, as under torchrun.
+If the loaders have no length, unequal numbers of batches show only at the epoch's end. If only `max_steps` ends the
+training, each rank then starts over by itself, as under torchrun; but all steps stay whole, and no further epoch ends.
+Otherwise the job saves and ends. Samples that the script's own sampler repeats to fill an epoch count.
 
 The framework calls the loader's `set_epoch`, or that of its `sampler`. A loader that a survivor makes lacks what hooks
 have changed in the first one, and a count of its own iterations. If that shows in the epoch's first batch, the job
@@ -43,6 +44,7 @@ from elaswave.script.data.whole_stream import WholeStream
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, key_of, restoring
 
 IDLE_STEPS_MAX = 4  # after which a further rank's loader is closed
+STARTS_OVER = "starts over"  # among the bookmarks, once the ranks' streams have shown to differ in length
 UNEVEN = ("has more batches on some ranks than on others", "give all ranks equally many, as DDP needs, too")
 UNREPEATABLE = (
     "begins with another batch each time it is read, so no other worker could go on with it",
@@ -134,15 +136,15 @@ class RankReader:
                 number += 1
                 self.stream.begin_step((epoch, number))
 
-    def get(self, position: BatchPosition) -> Any:
-        """Return a batch of this rank's loader by (epoch, number); raise an error if the loader ends before it."""
+    def get(self, position: BatchPosition, *, starts_over: bool = False) -> Any:
+        """Return a batch by (epoch, number); raise an error if the loader ends before it, unless it `starts_over`."""
         self.idle_steps = 0
         epoch, number = position
         with self._as_rank():
             if self.stream is None:
                 self._begin_epoch(epoch)
                 return (self._indexed.get if self._is_prefetched else self._indexed.get_without_processes)(position)
-            if self.stream.has_batch(position):
+            if starts_over or self.stream.has_batch(position):
                 return self.stream.get(position)
         loader = self._data.own_loader
         raise NotElastic("the training loader", type(loader).__name__, *UNEVEN) if number else no_batches_error(loader)
@@ -184,6 +186,7 @@ class InterleavedRanks(Stream):
         self._readers = dict[int, RankReader]()
         self._present_rank = data.own_rank  # whose loader tells where the epoch ends
         self._last_round: int | None = None  # batches per rank in the epoch, if it ends in the present step
+        self._sizes_ahead = set[int]()  # of the ranks read here; exact if they end in this step or the next
         self._own_beginning = -1, ""  # an epoch, and the digest of its first batch in the script's own loader
         self._compared_epoch = -1
         self._is_in_steps = False
@@ -195,9 +198,13 @@ class InterleavedRanks(Stream):
         if needed:
             self._begin_epoch(epoch)
         ranks = self._data.ranks
-        rounds = range(needed.start // ranks, needed.stop // ranks)
+        rounds = range(0) if STARTS_OVER in self.bookmarks else range(needed.start // ranks, needed.stop // ranks)
         size = self._reader_of(self._present_rank).size(epoch, rounds, self._round_size)
         self._last_round = size if size <= rounds.stop else None
+        if rounds and self._data.may_start_over and not self._data.are_alike:
+            ahead = range(rounds.start, rounds.stop + len(rounds))  # all must know it before the step that differs
+            readers = (reader for reader in self._readers.values() if not reader.idle_steps)
+            self._sizes_ahead = {reader.size(epoch, ahead, self._round_size) for reader in readers}
         return size * ranks
 
     def _begin_epoch(self, epoch: int) -> None:
@@ -236,7 +243,7 @@ class InterleavedRanks(Stream):
             self._present_rank = rank
             if not self._is_own(rank) and epoch > self._compared_epoch:
                 self._compare_own_loader(epoch)
-        batch = self._reader_of(rank).get((epoch, number))
+        batch = self._reader_of(rank).get((epoch, number), starts_over=STARTS_OVER in self.bookmarks)
         if self._is_own(rank) and not number and self._own_beginning[0] != epoch:
             self._own_beginning = epoch, digest_with_objects(batch)
         return batch
@@ -301,13 +308,15 @@ class InterleavedRanks(Stream):
         """Return where this worker has found the epoch's end, and new read positions of the ranks that it reads."""
         streams = {rank: reader.stream for rank, reader in self._readers.items() if not reader.idle_steps}
         bookmarks = {str(rank): stream and stream.report() for rank, stream in streams.items()}
-        return [self._last_round, {rank: bookmark for rank, bookmark in bookmarks.items() if bookmark}]
+        return [self._last_round, [*self._sizes_ahead], {rank: place for rank, place in bookmarks.items() if place}]
 
     def learn(self, reports: Sequence[Any]) -> None:
-        """Keep each rank's last two read positions. Raises NotElastic if the ranks' epochs differ in length."""
-        if len({last_round for last_round, _ in reports}) > 1:
+        """Keep each rank's last two read positions. Raises NotElastic if only some ranks end their epoch here."""
+        if len({last_round for last_round, *_ in reports}) > 1:
             raise NotElastic("the training loader", type(self._data.own_loader).__name__, *UNEVEN)
-        if newest := {rank: bookmark for _, bookmarks in reports for rank, bookmark in bookmarks.items()}:
+        if len({size for _, sizes, _ in reports for size in sizes}) > 1:
+            self.bookmarks = self.bookmarks | {STARTS_OVER: True}
+        if newest := {rank: bookmark for *_, bookmarks in reports for rank, bookmark in bookmarks.items()}:
             self.resume(self.bookmarks | {rank: [*self.bookmarks.get(rank, [])[-1:], newest[rank]] for rank in newest})
 
     def resume(self, bookmarks: Any) -> None:

@@ -12,7 +12,7 @@ from test_rank_group import ELASTIC, run_unedited
 
 SCRIPT = str(ROOT / "tests/support/scripts/rank_data_script.py")
 CASES = {
-    "trainer": "sampling,own class,sampler,subclass,stream,split,prepared,undivided,dispatched",
+    "trainer": "sampling,own class,sampler,subclass,stream,split,prepared,undivided,dispatched,uneven",
     "lightning": "own class,sampler,subclass,stream,given,undivided",
     "fabric": "stream,sampler,subclass,undivided",
 }

@@ -61,6 +61,13 @@ class Halves(IterableDataset):
         return iter(ROWS[dist.get_rank() * size :][:size])
 
 
+class Uneven(IterableDataset):
+    """The last rank has four batches, and the others eight."""
+
+    def __iter__(self):
+        return iter(ROWS[16:24] if dist.get_rank() else ROWS[:16])
+
+
 class Undivided(IterableDataset):
     def __iter__(self):
         return iter(ROWS[:20])
@@ -95,6 +102,7 @@ LOADERS = {
     "sampler": lambda: DataLoader(ROWS, 2, sampler=DistributedSampler(ROWS), num_workers=1),
     "subclass": lambda: Scaled(ROWS, 2),
     "stream": lambda: DataLoader(Halves(), 2),
+    "uneven": lambda: DataLoader(Uneven(), 2),
     "undivided": lambda: DataLoader(Undivided(), 3),
 }
 

@@ -114,7 +114,7 @@ class LoopChecks:
             reason = f"gradients can't add up over batches {where}"
             raise NotElastic("optimizer.step()", missing, reason, LET_ACCUMULATE.format(backward=self._backward_name))
         if loop.carried_gradients.are_edited():
-            raise NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS)
+            role.refuse(NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS))
 
     def take_back_gradients(self, step: Step) -> None:
         """Remove the accumulated gradients that were exposed in `.grad` between two batches of a step.

@@ -191,7 +191,7 @@ class Loader:
             return self._outputs.is_last_batch
 
     def check_early_lengths(self, *, evaluates: bool) -> None:
-        """Raise NotElastic if the script has called `len` before the first loop, and a loop gets another length.
+        """Refuse a script that has called `len` before the first loop, if a loop gets another length.
 
         A script that divides an evaluation's sum by one worker's share gets too large a mean. If the length is right
         while all ranks have workers, the loop is only kept from shrinking. `evaluates` says which kind of loop to
@@ -203,7 +203,7 @@ class Loader:
             if told != lengths["batches" if evaluates else "rounds"]:
                 difference = NotElastic("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths), ASK_LATER)
                 if not self._will_be_divided(told):
-                    raise difference
+                    role.refuse(difference)
                 loop = loop_for_kept_models(self._training.job)
                 loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or difference
 

@@ -147,6 +147,20 @@ def test_ranks_whose_epochs_end_at_different_batches_are_refused():
         take(longer, 2, 1)
 
 
+@pytest.mark.parametrize(("rows", "sizes"), [(7, [None] * 5), (9, [None, None, 9])])
+def test_in_a_training_by_steps_only_unequal_streams_start_over_by_themselves(rows, sizes):
+    workers = [loaders_of(lambda: Strided(rows), rank, may_start_over=True)[0] for rank in range(RANKS)]
+    for step, size in enumerate(sizes):
+        told = {loaders.size(0, range(step * RANKS, (step + 1) * RANKS)) for loaders in workers}
+        assert [batches if batches <= rows else None for batches in told] == [size]
+        batches = [take(loaders, step, rank) for rank, loaders in enumerate(workers)]
+        passes = [range(rank, rows, RANKS) for rank in range(RANKS)]
+        assert batches == [of_rank[step % len(of_rank)] for of_rank in passes]
+        reports = [loaders.report() for loaders in workers]
+        for loaders in workers:
+            loaders.learn(reports)
+
+
 def test_a_loader_that_cannot_be_read_again_is_refused():
     counter = itertools.count()
     with pytest.raises(NotElastic, match="another batch each time"):
