@@ -1,6 +1,7 @@
 """Small tokenizers, models and files of tokens, in the formats of their usual writers."""
 
 import json
+import re
 import struct
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from elaswave.config import Config
 from elaswave.engines.pipeline.data.dataset import split_data
 
 END = "<|end|>"
+SUMMARY = re.compile(r": (trains|holds out) [\d,]+ tokens of ")
 CHAT_TEMPLATE = (
     "{% for message in messages %}<|turn|>{{ message.role }}\n{{ message.content }}<|end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|turn|>assistant\n{% endif %}"
@@ -87,6 +89,6 @@ def stream_of(dataset) -> list[int]:
 
 
 def opened(config: Config):
-    """Return a config's samples to train on, its held-out sets, and the lines that the user is told."""
+    """Return a config's samples to train on, its held-out sets, and the lines told besides each source's summary."""
     lines = []
-    return *split_data(config, lines.append), lines
+    return *split_data(config, lines.append), [line for line in lines if not SUMMARY.search(line)]

@@ -99,6 +99,20 @@ class TokenDataset:
         return digest_of(self._tokens)
 
 
+class LabeledTokenDataset(TokenDataset):
+    """Shards whose masks say which of their tokens are targets."""
+
+    def __init__(self, shards: Shards, sequence_length: int, vocabulary: int) -> None:
+        super().__init__(shards, sequence_length, vocabulary)
+        self._labels = shards.labels
+
+    def sample(self, index: int) -> torch.Tensor:
+        """Return the tokens and the labels of a sample, (2, `sequence_length + 1`)."""
+        start = index * self.sequence_length
+        labels = self._labels(slice(start, start + self.sequence_length + 1))
+        return torch.stack([super().sample(index), torch.from_numpy(labels)])
+
+
 MASKED_SHARE = 0.15  # share of a sample's tokens that are masked, as in BERT
 
 
@@ -244,7 +258,7 @@ def split_data(config: Config, tell: Tell = ignore) -> tuple[Dataset, dict[str, 
     }
     opened |= {source: _open(config, source, 0, tell) for source in held_out_sources(config)}
     end = document_end(config) if config.data.document_masking else None
-    needs_batches = end is not None or any(isinstance(dataset, RowDataset) for dataset in opened.values())
+    needs_batches = end is not None or any(isinstance(x, RowDataset | LabeledTokenDataset) for x in opened.values())
 
     def with_batches(dataset: Dataset, source: Source) -> Dataset:
         return TokenBatches(dataset, end) if needs_batches and source.kind in TOKEN_SOURCES else dataset
@@ -317,6 +331,8 @@ def _open(config: Config, source: Source, number: int, tell: Tell) -> Dataset:
         dataset = _open_masked(model)
     elif isinstance(tokens := open_source(config, source, tell), Rows):
         return RowDataset(tokens, model.vocabulary)
+    elif isinstance(tokens, Shards) and tokens.masks:
+        return LabeledTokenDataset(tokens, model.sequence_length, model.vocabulary)
     else:
         return TokenDataset(tokens, model.sequence_length, model.vocabulary)
     check_size(config, source, len(dataset), f"{len(dataset)} samples")

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from elaswave.base.grouping import grouped
 from elaswave.engines.pipeline.data.text_files import find_texts, is_hidden
+from elaswave.engines.pipeline.data.token_folders import TOKEN_SUFFIXES, corpus_among
 from elaswave.errors import ConfigError
 
 Tell = Callable[[str], None]
@@ -29,7 +30,6 @@ SPLIT_WORDS = {
 WORD = re.compile(r"[^-._ 0-9/]+")
 SHARD_OF_SPLIT = re.compile(r"(\w+)-\d{5}-of-\d{5}")  # as the Hub names files; the split may be `train_sft`
 DESCRIPTION = re.compile(r"(readme|license)(\.md|\.txt)?|dataset_infos?\.json|dataset_dict\.json", re.IGNORECASE)
-TOKEN_SUFFIXES = (".bin", ".ds", ".npy")
 INDEX_SUFFIXES = (".idx", ".index", ".loss", ".metadata")  # of files that describe the token file beside them
 
 
@@ -68,11 +68,14 @@ def files_of(source: str, path: Path, split: str, tell: Tell) -> list[Path]:
 
 def _all_files(source: str, path: Path, tell: Tell) -> list[Path]:
     """Return the files of all splits at `path`. If a file has that very name, it is no pattern."""
-    if source == "tokens" and not path.exists() and Path(f"{path}.bin").exists():
-        return [Path(f"{path}.bin")]  # Megatron names the prefix of its two files
+    # Megatron names the prefix of its two files, and puts its cache into a folder of that very name.
+    is_prefix = not path.exists() or (path.is_dir() and Path(f"{path}.idx").exists())
+    if source == "tokens" and is_prefix and Path(f"{path}.bin").exists():
+        return [Path(f"{path}.bin")]
     is_pattern = not path.exists() and re.search(r"[*?[]", str(path))
     matches = [Path(name) for name in sorted(glob.glob(str(path), recursive=True))] if is_pattern else [path]
-    files = [file for match in matches for file in _files_at(source, match)]
+    # `**` matches a folder, and its files.
+    files = list(dict.fromkeys(file for match in matches for file in _files_at(source, match)))
     if source == "text" and (is_pattern or path.is_dir()):
         folder = next(folder for folder in (path, *path.parents) if folder.is_dir())
         search = find_texts(folder, set(files))
@@ -81,11 +84,13 @@ def _all_files(source: str, path: Path, tell: Tell) -> list[Path]:
         files = list(search.texts)
     elif len(files) > 1:
         files = [file for file in files if file.suffix not in INDEX_SUFFIXES and not DESCRIPTION.fullmatch(file.name)]
+    if source == "tokens" and (is_pattern or path.is_dir()):
+        files = corpus_among(files, path, tell)
     if not files:
-        what = {"text": "texts", "tokens": f"files that end in {', '.join(TOKEN_SUFFIXES)}"}.get(source, "files")
+        what = {"text": "texts", "tokens": f"tokens in files of {', '.join(TOKEN_SUFFIXES)}"}.get(source, "files")
         why = f"this folder holds no {what}" if path.is_dir() else "no file matches this pattern"
         raise ConfigError("data.path", str(path), why)
-    return list(dict.fromkeys(files))  # `**` matches a folder, and its files
+    return files
 
 
 def _files_at(source: str, path: Path) -> list[Path]:

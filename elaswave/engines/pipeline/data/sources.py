@@ -2,18 +2,21 @@
 
 import contextlib
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from elaswave.base.bundled import path_or_bundled
+from elaswave.base.formatting import counted
 from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import Source
+from elaswave.engines.pipeline.data.columns import IGNORED
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
+from elaswave.engines.pipeline.data.token_folders import in_words
 from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
 from elaswave.engines.pipeline.models import hub
 from elaswave.engines.pipeline.models.completion import checkpoint_with_same_files
@@ -57,7 +60,9 @@ def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
     split = data.held_out_split if source.is_held_out else TRAIN
     length = config.model.sequence_length
     with naming(source):
-        tokens = open_tokens(source.kind, path, data, split=split, model_folder=_folder_of(config), tell=tell_of_source)
+        tokens, files = open_tokens(
+            source.kind, path, data, split=split, model_folder=_folder_of(config), tell=tell_of_source
+        )
     if isinstance(tokens, Rows):
         if data.document_masking:
             why = f"leave it out: each row of {source.path} is a sample of its own, and sees no other"
@@ -73,7 +78,20 @@ def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
             check_vocabulary(part[: SCAN_TOKENS // len(parts)], config.model.vocabulary)
         size = f"{len(tokens)} tokens, that is {samples} samples of {length}"
     check_size(config, source, samples, size)
+    if source.kind in FILE_SOURCES:
+        tell_of_source(_summary(config, source, tokens, files))
     return tokens
+
+
+def _summary(config: Config, source: Source, tokens: Tokens, files: Sequence[Path]) -> str:
+    """Return the line that says how many tokens a source has, and in which files."""
+    count = tokens.index[:, 1].sum() if isinstance(tokens, Rows) else len(tokens)
+    line = f"{'holds out' if source.is_held_out else 'trains'} {count:,} tokens of {in_words(files)}"
+    if isinstance(tokens, Shards) and tokens.masks:
+        line += f", masked by {in_words([*tokens.masks.values()])}"
+    if config.data.held_out and not (config.data.held_out_path or config.data.held_out_split):
+        line += f", apart from {counted(config.data.held_out, 'held-out sample')}"
+    return line
 
 
 @contextlib.contextmanager
@@ -178,7 +196,7 @@ def check_size(config: Config, source: Source, samples: int, size: str) -> None:
 def digest_of(tokens: np.ndarray | Shards) -> str:
     """Return a digest of the length and of evenly spaced blocks, which cover all tokens unless there are many.
 
-    Of shards, it covers the length of each, and blocks of those that a start opens.
+    Of shards, it covers the length of each, blocks of those that a start opens, and the start of their masks.
     """
     parts = tokens.probed() if isinstance(tokens, Shards) else [tokens]
     digest = hashlib.sha256(str(tokens.lengths).encode() if isinstance(tokens, Shards) and len(parts) > 1 else b"")
@@ -187,6 +205,8 @@ def digest_of(tokens: np.ndarray | Shards) -> str:
         stride = max(DIGEST_BLOCK_TOKENS, -(-len(part) * len(parts) // DIGEST_BLOCKS))
         for start in range(0, len(part), stride):
             digest.update(np.ascontiguousarray(part[start : start + DIGEST_BLOCK_TOKENS]).data)
+    for labels in tokens.probed_labels(DIGEST_BLOCK_TOKENS) if isinstance(tokens, Shards) else ():
+        digest.update(np.flatnonzero(labels == IGNORED).data)
     return digest.hexdigest()[:16]
 
 

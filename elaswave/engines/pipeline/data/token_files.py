@@ -9,12 +9,12 @@
 | nanoGPT, OLMo, `ndarray.tofile` | nothing, so `data.dtype` does; OLMo's files end in `.npy` all the same |
 
 A start opens at most `PROBED_SHARDS` files. If they have one layout, the sizes of all others tell their lengths, and
-each is checked when it is first read.
+each is checked when it is first read, as is its mask; see `token_folders`.
 """
 
 import struct
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -22,7 +22,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from elaswave.engines.pipeline.data.columns import IGNORED
 from elaswave.engines.pipeline.data.text_files import CONTROLS, SNIFFED_BYTES, wrapper_format
+from elaswave.engines.pipeline.data.token_folders import mask_of
 from elaswave.errors import ConfigError
 
 PROBED_SHARDS = 64
@@ -51,6 +53,7 @@ class Shards:
 
     Attributes:
         lengths: the number of tokens in each file.
+        masks: of each file, the one that says which tokens are targets; empty if all are.
     """
 
     def __init__(self, files: Sequence[Path], dtype: str) -> None:
@@ -60,6 +63,9 @@ class Shards:
         self._dtype = dtype
         if not self._files:
             raise ValueError("it is empty")
+        self.masks = {file: mask for file in self._files if (mask := mask_of(file))}
+        if self.masks and (bare := [file for file in self._files if file not in self.masks]):
+            raise ValueError(f"{bare[0]} lacks the mask that others have; copy that, or give it a place in data.blend")
         last = len(self._files) - 1
         self._probed = sorted({number * last // (PROBED_SHARDS - 1) for number in range(PROBED_SHARDS)})
         layouts = {layout_of(self._files[number], dtype) for number in self._probed}
@@ -67,27 +73,46 @@ class Shards:
         sizes = zip(self._sizes.values(), self._layouts, strict=True)
         self.lengths = [(size - layout.offset) // layout.dtype.itemsize for size, layout in sizes]
         self._starts = list(accumulate(self.lengths, initial=0))
+        self.probed_labels(1)  # a mask that doesn't fit is refused before the workers start
 
     def __len__(self) -> int:
         return self._starts[-1]
 
     def __getitem__(self, span: slice) -> np.ndarray:
+        return self._joined(span, self._shard)
+
+    def labels(self, span: slice) -> np.ndarray:
+        """Return the tokens of a span of shards with masks, with `IGNORED` in place of those that are no targets."""
+        return self._joined(span, self._labels)
+
+    def _joined(self, span: slice, read: Callable[[int, slice], np.ndarray]) -> np.ndarray:
+        """Join, as int64, what `read` gives for the number of each shard in a span, and for the span within it."""
         start, stop, _ = span.indices(len(self))
         parts = [np.empty(0, np.int64)]
         while start < stop:
             number = bisect_right(self._starts, start) - 1
             first = self._starts[number]
-            parts.append(self._shard(number)[start - first : stop - first].astype(np.int64))
+            parts.append(read(number, slice(start - first, stop - first)).astype(np.int64))
             start = self._starts[number + 1]
         return np.concatenate(parts)
 
     def probed(self) -> list[np.ndarray]:
         """Return the tokens of a few evenly spaced files."""
-        return [self._shard(number) for number in self._probed]
+        return [self._shard(number, slice(None)) for number in self._probed]
 
-    def _shard(self, number: int) -> np.ndarray:
+    def probed_labels(self, count: int) -> list[np.ndarray]:
+        """Return the first `count` labels of the same files; none if they have no masks."""
+        return [self._labels(number, slice(count)) for number in self._probed if self.masks]
+
+    def _shard(self, number: int, span: slice) -> np.ndarray:
         file = self._files[number]
-        return _map(self, file, self._sizes[file], self._layouts[number], self._dtype)
+        return _map(self, file, self._sizes[file], self._layouts[number], self._dtype)[span]
+
+    def _labels(self, number: int, span: slice) -> np.ndarray:
+        file = self.masks[self._files[number]]
+        mask = _map_mask(self, file, self.lengths[number])[span]
+        is_target = mask >= 0 if file.suffix == ".bin" else mask != 0
+        return np.where(is_target, self._shard(number, span).astype(np.int64), IGNORED)
 
 
 @lru_cache(MAPPED_FILES_MAX)
@@ -103,6 +128,24 @@ def _map(owner: Shards, file: Path, size: int, layout: Layout, dtype: str) -> np
         raise
     except (OSError, ValueError) as error:
         raise ConfigError("data.path", str(file), f"cannot be read: {error}") from error
+
+
+@lru_cache(MAPPED_FILES_MAX)
+def _map_mask(owner: Shards, file: Path, length: int) -> np.ndarray:
+    """Map the booleans or the labels of one of `owner`'s shards, after checking that each of its tokens has one."""
+    try:
+        if _read_at(file, 0, len(np.lib.format.MAGIC_PREFIX)) == np.lib.format.MAGIC_PREFIX:
+            mask = np.load(file, mmap_mode="r").reshape(-1)
+        else:
+            mask = np.memmap(file, layout_of(file, "int32").dtype if file.suffix == ".bin" else bool, "r")
+    except ConfigError:
+        raise
+    except (OSError, ValueError) as error:
+        raise ConfigError("data.path", str(file), f"cannot be read as a mask: {error}") from error
+    if len(mask) != length:
+        remedy = "copy it again, set the right data.dtype, or move it away to train all tokens"
+        raise ConfigError("data.path", str(file), f"masks {len(mask):,} tokens, but there are {length:,}; {remedy}")
+    return mask
 
 
 def layout_of(file: Path, dtype: str) -> Layout:
@@ -160,9 +203,6 @@ def _megatron_layout(file: Path) -> Layout | None:
 def _datatrove_layout(file: Path) -> Layout | None:
     index = Path(f"{file}.index")
     metadata = Path(f"{file}.metadata")
-    mask = Path(f"{file}.loss")
-    if mask.exists() and 0 in _read_at(mask, 0, 1 << 20):
-        raise ValueError(f"{mask.name} masks its loss, which only a column of labels does here; remove that file")
     if index.exists():
         (count,) = struct.unpack("<Q", _read_at(index, max(0, index.stat().st_size - 8), 8))
     elif metadata.exists():
@@ -174,6 +214,8 @@ def _datatrove_layout(file: Path) -> Layout | None:
 
 def _raw_layout(file: Path, start: bytes, dtype: str) -> Layout:
     """Return the layout of a file that doesn't describe itself. Without `dtype`, it must look like two-byte ids."""
+    if max(start) == 1 and b"\1\1" in start:
+        raise ValueError("it has only the bytes 0 and 1, as a mask does; name the file of its tokens")
     if dtype:
         return Layout(np.dtype(dtype).newbyteorder("<"))
     remedy = "if it does hold two-byte ids, set data.dtype = 'uint16'"

@@ -49,8 +49,8 @@ PROGRESS_S_MAX = 60.0
 
 def open_tokens(
     source: str, path: Path, data: Data, *, split: str = TRAIN, model_folder: Path | None = None, tell: Tell = ignore
-) -> Tokens:
-    """Return the tokens that a source has at `path`: a stream of integers, or rows with labels.
+) -> tuple[Tokens, list[Path]]:
+    """Return the tokens that a source has at `path`, a stream of integers or rows with labels, and their files.
 
     Args:
         data: its `tokenizer` is a file, or empty.
@@ -60,20 +60,20 @@ def open_tokens(
     try:
         if source == "stdlib":
             if not data.tokenizer:
-                return np.frombuffer(stdlib_text(), np.uint8)
+                return np.frombuffer(stdlib_text(), np.uint8), []
             files = _stdlib_files()
         else:
             files = files_of(source, path, split, tell)
         if source == "tokens":
-            return Shards(files, data.dtype)
+            return Shards(files, data.dtype), files
         if source == "text" and (wrapping := wrapper_format(files[0])) and (data.tokenizer or data.encoding != BINARY):
             raise ConfigError("data.path", str(files[0]), f"is {wrapping}; unpack it, or save its text")
         if source == "datasets" or data.tokenizer:
-            return Tokenizing(source, path, files, data, model_folder).tokens(tell)
+            return Tokenizing(source, path, files, data, model_folder).tokens(tell), files
         if sum(file.stat().st_size for file in files) > HELD_BYTES_MAX:
             with contextlib.suppress(ConfigError, OSError):  # there is no room for a cache
-                return Tokenizing(source, path, files, data, model_folder).tokens(tell)
-        return np.frombuffer(b"".join(joined_bytes(files, data.encoding)), np.uint8)
+                return Tokenizing(source, path, files, data, model_folder).tokens(tell), files
+        return np.frombuffer(b"".join(joined_bytes(files, data.encoding)), np.uint8), files
     except ConfigError:
         raise
     except (OSError, ValueError, EOFError, lzma.LZMAError) as error:

@@ -116,7 +116,7 @@ def test_a_large_text_is_mapped_with_the_same_bytes(tmp_path, monkeypatch):
     for limit, cache, is_mapped in ((99, "cache", False), (9, "cache", True), (9, "texts/a", False)):
         monkeypatch.setattr(tokens, "HELD_BYTES_MAX", limit)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / cache))
-        found = tokens.open_tokens("text", tmp_path / "texts", config().data)
+        found, _ = tokens.open_tokens("text", tmp_path / "texts", config().data)
         assert bytes(found).decode() == "é\nb\nc\n\n\n日本\n\nende"
         assert isinstance(found, np.memmap) == is_mapped
 

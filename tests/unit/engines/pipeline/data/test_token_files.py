@@ -84,12 +84,11 @@ def test_what_holds_no_tokens_is_refused(tmp_path, content, told):
         read(tmp_path / "a.bin")
 
 
-def test_floats_negative_ids_and_masked_losses_are_refused(tmp_path):
+def test_floats_negative_ids_and_masks_are_refused(tmp_path):
     np.save(tmp_path / "floats.npy", NARROW / 2)
     np.save(tmp_path / "labels.npy", np.where(NARROW % 2, NARROW, -100))
-    write_datatrove(tmp_path / "a.ds", [NARROW], "uint16")
-    (NARROW % 2 == 0).tofile(tmp_path / "a.ds.loss")
-    for name, told in (("floats.npy", "holds float64"), ("labels.npy", "has token -100"), ("a.ds", "masks its loss")):
+    (NARROW[1:] % 2 == 0).tofile(tmp_path / "a.npy")
+    for name, told in (("floats.npy", "holds float64"), ("labels.npy", "has token -100"), ("a.npy", "as a mask does")):
         with pytest.raises(ConfigError, match=told):
             read(tmp_path / name)
 
