@@ -12,6 +12,7 @@ from elaswave.faults.checker import Rule, RuleVerdict
 from elaswave.reports.console import STATE_STYLES
 from elaswave.reports.runs import is_over
 from elaswave.reports.state import RunState
+from elaswave.reports.state_text import describe
 from elaswave.run.event_files import Follower
 from elaswave.run.run_folder import describe_trainings, find_run
 
@@ -51,7 +52,7 @@ def run(argv: Sequence[str]) -> int:
     if reference is not None and not reference:
         raise ConfigError("--reference", arguments.reference, "has committed no step; name a run that has finished")
     verdicts = checker.check(folder, reference=reference, over=not arguments.live)
-    Console().print(Text(f"state: {run_state.describe(state)}", style=STATE_STYLES[state]), soft_wrap=True)
+    Console().print(Text(f"state: {describe(run_state, state)}", style=STATE_STYLES[state]), soft_wrap=True)
     for verdict in verdicts:
         print(_verdict_text(verdict, has_survivors=not state.is_bad))
     unmet_faults = () if state.is_ongoing else run_state.unmet_faults

@@ -16,6 +16,7 @@ from elaswave.reports.held_out import by_set, held_out_summary
 from elaswave.reports.mttr_text import recovery_table
 from elaswave.reports.runs import write_report
 from elaswave.reports.script_report import restart_table, script_facts
+from elaswave.reports.state_text import describe
 from elaswave.reports.summary import (
     RunReport,
     backends_text,
@@ -63,7 +64,7 @@ def show(report: RunReport, folder: Path) -> None:
     width = output_width()
     for table in _tables(report, width):
         print(table, end="\n\n")
-    state = _wrapped_row("state", report.history.run.describe(report.status), width)
+    state = _wrapped_row("state", describe(report.history.run, report.status), width)
     Console().print(Text(state, style=STATE_STYLES[report.status]), soft_wrap=True)
     for name, value in facts(report):
         print(_wrapped_row(name, value, width))
@@ -156,6 +157,6 @@ def _warnings(report: RunReport) -> list[tuple[str, str]]:
 def _verdict(report: RunReport) -> tuple[str, str]:
     """Return the last line of the facts: the reasons why the run counts as failed, or `good`."""
     # This text is printed as the state already, so the verdict shortens it to the status.
-    shown = report.history.run.describe(report.status)
+    shown = describe(report.history.run, report.status)
     failures = [str(report.status) if failure == shown else failure for failure in report.failures]
     return "verdict", "; ".join(failures) or ("good so far" if report.status.is_ongoing else "good")

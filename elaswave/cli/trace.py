@@ -23,7 +23,8 @@ from elaswave.faults.spot_trace import Period, TraceReplay, best_fixed_size, rea
 from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import TORCHRUN_MODULE
 from elaswave.launch.stop_deadline import StopDeadline
-from elaswave.reports.state import RunState, RunStatus
+from elaswave.reports.state import RunState
+from elaswave.reports.status import RunStatus
 from elaswave.reports.summary import trace_text
 from elaswave.run import run_folder
 from elaswave.run.event_reading import RawEvent

@@ -27,7 +27,9 @@ from elaswave.reports.live_run import LiveRun
 from elaswave.reports.mttr_text import recovered_line, recovery_table
 from elaswave.reports.rate_meter import RateMeter
 from elaswave.reports.sinks import LoggingWorker
-from elaswave.reports.state import Line, RunState, RunStatus, Tone
+from elaswave.reports.state import RunState
+from elaswave.reports.state_text import describe
+from elaswave.reports.status import Line, RunStatus, Tone
 from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
@@ -144,7 +146,7 @@ class Console:
         """Return the live display at the bottom of the terminal: progress, workers, and the last recovery."""
         run = self.run
         if run.epoch == 0:
-            return Group(Text(run.describe(RunStatus.STARTING), style="dim"))
+            return Group(Text(describe(run, RunStatus.STARTING), style="dim"))
         state = Text(counted(run.num_training, "worker"), style="dim")
         if run.is_waiting:
             state.append("  paused: waiting for workers", style="yellow")

@@ -12,6 +12,7 @@ from elaswave.reports.markup import LEFT, RIGHT, WIDTH, el, figure, join, path
 from elaswave.reports.mttr import MeasuredRecovery
 from elaswave.reports.mttr_text import recovery_line
 from elaswave.reports.ranks import RankState
+from elaswave.reports.state_text import activity_of, describe, describe_activity
 from elaswave.reports.templating import Tile, render
 
 HEIGHT = 208.0
@@ -31,7 +32,7 @@ def live_page(name: str) -> str:
 def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
     """Return the run's present state as HTML for the live page; `over`: none of the run's processes is left."""
     state = run.status(over=over)
-    headline = run.describe(state)
+    headline = describe(run, state)
     if not state.is_ongoing:
         headline += datetime.fromtimestamp(run.newest_event_t, UTC).strftime("; ended at %H:%M:%S UTC on %d %B %Y")
     return render(
@@ -91,7 +92,7 @@ def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
             _cell(
                 run,
                 rank_state,
-                run.activity_of(rank_state, now_t, ended=ended),
+                activity_of(run, rank_state, now_t, ended=ended),
                 column * (CELL + GAP),
                 row * row_height,
             )
@@ -104,7 +105,7 @@ def _cell(run: LiveRun, rank_state: RankState, state: str, x: float, y: float) -
     """Draw one rank's box at (`x`, `y`), with details in its tooltip; `state` is a result of `activity_of`."""
     css_class = {"training": "", "done": "", "free": "free", "ended": "free"}.get(state, "hurt")
     summary = (
-        f"rank {rank_state.rank}: {run.describe_activity(rank_state, state)}; "
+        f"rank {rank_state.rank}: {describe_activity(run, rank_state, state)}; "
         f"step {rank_state.step}, {duration(rank_state.step_s)}"
     )
     summary += f"; layers {ranges_text(rank_state.layers) or 'all'}; pid {rank_state.pid}"

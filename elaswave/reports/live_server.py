@@ -14,6 +14,7 @@ from elaswave.reports.live_page import live_page, live_part
 from elaswave.reports.live_run import LiveRun
 from elaswave.reports.prometheus import metrics_text
 from elaswave.reports.runs import is_over
+from elaswave.reports.state_text import activity_of, describe
 from elaswave.run.event_files import Follower
 from elaswave.run.event_sampling import sample_events
 
@@ -77,7 +78,7 @@ def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
     state = run.status(over=over)
     return {
         "state": str(state),
-        "told": run.describe(state),
+        "told": describe(run, state),
         "step": run.step,
         "total_steps": run.total_steps,
         "loss": run.loss,
@@ -92,7 +93,7 @@ def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
         "mttrs_s": run.mttrs_s,
         "ranks": {
             str(rank_state.rank): {
-                "state": run.activity_of(rank_state, now_t, ended=not state.is_ongoing),
+                "state": activity_of(run, rank_state, now_t, ended=not state.is_ongoing),
                 "step": rank_state.step,
                 "pid": rank_state.pid,
             }

@@ -19,7 +19,7 @@ from elaswave.reports.mttr import MeasuredRecovery, PlannedChange, Repair
 from elaswave.reports.mttr_text import PART_TITLES, total_text
 from elaswave.reports.script_report import RESTARTS_HEADER, restart_row, script_facts
 from elaswave.reports.script_run import ScriptRun
-from elaswave.reports.state import RunStatus
+from elaswave.reports.status import RunStatus
 from elaswave.reports.summary import RunReport, backends_text, devices_text, energy_text, rechecks_text, snapshots_text
 from elaswave.reports.templating import Tile, render
 from elaswave.reports.throughput_text import left_columns, period_notes, period_rows

@@ -30,11 +30,9 @@ Read next: `live_run` for the displays; `write_report` in `runs`, then `history`
 """
 
 import re
-import time
 from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from enum import StrEnum
 from statistics import median
 
 from elaswave.base.formatting import counted, time_left
@@ -44,9 +42,10 @@ from elaswave.reports.ranks import Agent, RankState
 from elaswave.reports.rate_meter import USUAL_STEPS, RateMeter, StepRecord, downsample
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.slowdowns import InjectedSlowdowns, Slowdown
+from elaswave.reports.status import Line, RunStatus, Tone
 from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting, message_line
 from elaswave.run.event_reading import RawEvent, as_mapping, is_time, read
-from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind, Severity, phase_title, severity_of
+from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind, Severity, severity_of
 from elaswave.run.script_events import ScriptEnd, ScriptResumed, ScriptStarted, ScriptStep, ScriptStopped
 
 LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job
@@ -55,28 +54,7 @@ LINES_MAX = 50  # limit of kept messages
 POINTS_MAX = 4000  # limit of points per curve; above it the curve is reduced to half, without losing its peaks
 ERRORS_MAX = 32  # number of last errors that are not repeated
 STEP_LINE_INTERVAL_S = 1.0  # minimum time between two lines about steps, by the events' timestamps
-SILENT_STEPS = 10.0
-SILENT_S = 5.0
-"""A worker is shown as silent after this many usual step times and this many seconds without a commit."""
 _ERROR_CLASS_PREFIX = re.compile(r"^[A-Z]\w*: ")
-
-
-class RunStatus(StrEnum):
-    STARTING = "starting"
-    RUNNING = "running"
-    WAITING = "waiting for workers"
-    FINISHED = "finished"
-    STOPPED = "stopped as asked"
-    FAILED = "failed"
-    LOST = "lost"  # its processes have ended without an error message
-
-    @property
-    def is_ongoing(self) -> bool:
-        return self in (RunStatus.STARTING, RunStatus.RUNNING, RunStatus.WAITING)
-
-    @property
-    def is_bad(self) -> bool:
-        return self in (RunStatus.FAILED, RunStatus.LOST)
 
 
 _STATUS_AT_END: dict[str, RunStatus] = {
@@ -84,26 +62,6 @@ _STATUS_AT_END: dict[str, RunStatus] = {
     ScriptEnd.FAILED: RunStatus.FAILED,
     ScriptEnd.SIGNAL: RunStatus.STOPPED,
 }
-
-
-class Tone(StrEnum):
-    CALM = "calm"
-    GOOD = "good"
-    BAD = "bad"
-    DETAIL = "detail"  # for the displays of a run, not for the output of the job
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Line:
-    """A message, with the wall time of its event."""
-
-    t: float
-    text: str
-    tone: Tone = Tone.CALM
-    is_progress: bool = False  # it only tells the newest step
-
-    def __str__(self) -> str:
-        return f"[{time.strftime('%H:%M:%S', time.localtime(self.t))}] {self.text}"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -142,6 +100,7 @@ class RunState:
     doubtful_from: int | None = None  # the first step that may be wrong
     trace: dict[str, float] = field(default_factory=dict)  # results on a trace of spot capacity, see `Ended`
     script: ScriptRun | None = None  # if it is of an unedited script that keeps its processes
+    left_workers: set[str] = field(default_factory=set)  # ids of those that have left as planned
     _spare_nodes: dict[str, str] = field(default_factory=dict)  # node id of each ready spare, by its worker id
     _injected: InjectedSlowdowns = field(default_factory=InjectedSlowdowns)
     _wait_step: int | None = None  # after which the survivors have begun a wait that has not ended
@@ -156,7 +115,6 @@ class RunState:
     _newest_epoch: int = 0
     _leave_reasons: set[str] = field(default_factory=set)
     _dead_workers: set[str] = field(default_factory=set)
-    _left_workers: set[str] = field(default_factory=set)
     _recent_errors: deque[str] = field(default_factory=lambda: deque(maxlen=ERRORS_MAX))
     _step_times_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
     _last_line_step: int = 0
@@ -229,36 +187,6 @@ class RunState:
         """Whether the job has too few workers to run, or its survivors wait for replacements."""
         return self.paused or (self._wait_step is not None and self.step <= self._wait_step)
 
-    def describe(self, state: RunStatus) -> str:
-        """Return the run's status in words with its step, such as `failed after step 7 of 100: ...`."""
-        knows_end = self.total_steps and (not self.loop or state is RunStatus.FINISHED)
-        step = f"step {self.step}" + (f" of {self.total_steps}" if knows_end else "")
-        after = f"after {step}" if self.step else "before its first step"
-        match state:
-            case RunStatus.STARTING:
-                return f"starting: {self.describe_start()}"
-            case RunStatus.RUNNING | RunStatus.WAITING:
-                return (f"{state}, {step} is done" if self.step else str(state)) + self._describe_servers()
-            case RunStatus.FINISHED if self.total_steps > self.step:
-                return f"finished by the script {after}"
-            case RunStatus.FAILED if self.error:
-                return f"failed {after}: {self.error}"
-            case RunStatus.LOST:
-                return f"lost {after}: its processes have ended without an error message"
-            case _:
-                return f"{state} {after}"
-
-    def _describe_servers(self) -> str:
-        """Return the status line's suffix about failed inference servers that generate samples; empty if none has."""
-        if not self.lost_servers:
-            return ""
-        what = "waits for a generation server" if self.awaits_server else "failed generation servers"
-        return f"; {what}: {', '.join(sorted(self.lost_servers))}"
-
-    def describe_start(self) -> str:
-        nodes = f"{counted(len(self.agents), 'node')} up; " if self.agents else ""
-        return f"{nodes}waiting for the workers to load the script, and for missing nodes"
-
     def summary(self) -> str:
         """Return the line of progress: step, loss, rate, time left and workers, as far as they are known."""
         loss = "" if self.loss is None else f"loss {self.loss:.4f}"
@@ -327,36 +255,6 @@ class RunState:
         nodes = {"", *(rank_state.node_id for rank_state in self.members)}  # events of earlier releases name no node
         return sum(node_id in nodes for node_id in self._spare_nodes.values())
 
-    def activity_of(self, rank_state: RankState, now_t: float, *, ended: bool = False) -> str:
-        """Return what the worker of a rank is doing, in words; "free" means that no worker holds the rank.
-
-        `ended` says that the whole run has ended.
-        """
-        if 0 < self.total_steps <= rank_state.step:
-            return "done"
-        if ended:
-            return "ended"
-        if not rank_state.is_member:
-            return "free" if self.script is None else "restarting"
-        if rank_state.phase:
-            return f"recovering: {rank_state.phase}"
-        if self.is_waiting:
-            return "waiting for others"
-        if rank_state.committed_t is None:
-            return "joining" if self.script is None else "starting"
-        silent_s = now_t - rank_state.committed_t
-        if silent_s > max(SILENT_S, SILENT_STEPS * (self.step_s or 0.0)):
-            return f"no step for {silent_s:.0f} s"
-        return "slow" if rank_state.slowdown > 1 else "training"
-
-    def describe_activity(self, rank_state: RankState, activity: str) -> str:
-        """Reword a result of `activity_of` for people; programs read the plain result from `/status.json`."""
-        if activity == "free":
-            return "left" if rank_state.worker_id in self._left_workers else "dead, not replaced"
-        if activity == "slow":
-            return f"slow ({rank_state.slowdown:.2g}x)"
-        return activity.replace(rank_state.phase, phase_title(rank_state.phase))
-
     def _rank_state(self, rank: object) -> RankState:
         if not isinstance(rank, int):
             raise TypeError("not a rank")
@@ -399,7 +297,7 @@ class RunState:
         self.primary_node_id = str(event.get("node_id", ""))
         if self.script is not None:  # its members are nodes
             return None
-        known_ends = {*self._dead_workers, *self._left_workers, *(worker_id for _, worker_id, _ in members)}
+        known_ends = {*self._dead_workers, *self.left_workers, *(worker_id for _, worker_id, _ in members)}
         # A worker ends without an event when its node is lost.
         has_unexplained_end = any(rank_state.worker_id not in known_ends for rank_state in self.members)
         for rank_state in self.rank_states.values():
@@ -523,7 +421,7 @@ class RunState:
 
     def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Note a worker's planned leave, whose reason decides the run's status, and return a message if one is due."""
-        self._left_workers.add(str(event.get("worker_id")))
+        self.left_workers.add(str(event.get("worker_id")))
         if event.get("reason") == GOES_BACK:  # it only restarts from a checkpoint
             return None
         self._leave_reasons.add(str(event.get("reason", "")))

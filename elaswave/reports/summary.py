@@ -19,7 +19,8 @@ from elaswave.reports.comparison import Comparison, Verdict, compare
 from elaswave.reports.history import History
 from elaswave.reports.mttr import MeasuredRecovery, PlannedChange, Repair, planned_changes, recoveries, repairs
 from elaswave.reports.rate_meter import rate_number, steps_rate_text
-from elaswave.reports.state import RunStatus
+from elaswave.reports.state_text import describe
+from elaswave.reports.status import RunStatus
 from elaswave.reports.steps import Ledger, Rate, ledger, rates
 from elaswave.reports.throughput import Throughput, throughput_of
 from elaswave.reports.timeline import Utilization, busy_steps, rank_plans
@@ -270,7 +271,7 @@ class RunReport:
         failures = []
         step_ledger = self.ledger
         if self.status.is_bad:
-            state_text = self.history.run.describe(self.status)
+            state_text = describe(self.history.run, self.status)
             failures.append(state_text)
             errors = [note.text for note in self.history.notes if note.kind == "error" and note.text not in state_text]
             failures.extend(list(dict.fromkeys(reversed(errors)))[:ERRORS_MAX])

@@ -12,6 +12,7 @@ from elaswave.reports.console import GAP, STATE_STYLES, STYLES, headline
 from elaswave.reports.live_run import LiveRun
 from elaswave.reports.mttr_text import recovery_line
 from elaswave.reports.ranks import RankState
+from elaswave.reports.state_text import activity_of, describe, describe_activity
 
 OTHER_LINES = 12  # lines of the screen that don't show ranks
 RANKS_MIN = 4
@@ -41,9 +42,9 @@ def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120,
     room = max(RANKS_MIN, height - OTHER_LINES - min(NEWS_MAX, len(run.lines)))
     news = [Text(str(line), style=STYLES[line.tone], no_wrap=True, overflow="ellipsis") for line in run.lines]
     last = [Text(recovery_line(run.recoveries[-1]), style="green")] if run.recoveries else []
-    title = Text(f"{name}  ", style="bold").append(run.describe(state), style=STATE_STYLES[state])
+    title = Text(f"{name}  ", style="bold").append(describe(run, state), style=STATE_STYLES[state])
     rows = [
-        (rank_state, run.activity_of(rank_state, now_t, ended=not state.is_ongoing))
+        (rank_state, activity_of(run, rank_state, now_t, ended=not state.is_ongoing))
         for _, rank_state in sorted(run.rank_states.items())
     ]
     items = Text("   ".join(_status_items(run, over)), style="dim")
@@ -120,7 +121,7 @@ def _cells(run: LiveRun, rank_state: RankState, state: str) -> dict[str, Text]:
     without_device = "cpu" if rank_state.worker_id else NO_VALUE  # an unedited script doesn't tell its device
     values = (
         f"{rank_state.rank}",
-        run.describe_activity(rank_state, state),
+        describe_activity(run, rank_state, state),
         f"{rank_state.step or '-'}",
         duration(rank_state.step_s),
         "-" if rank_state.stage is None else f"{rank_state.stage}",

@@ -12,7 +12,9 @@ from support.events import Kill, MadeUpRun, write_run
 
 from elaswave.reports.console import Console, PlainProgress
 from elaswave.reports.history import build_history
-from elaswave.reports.state import RunState, RunStatus, Tone
+from elaswave.reports.state import RunState
+from elaswave.reports.state_text import describe
+from elaswave.reports.status import RunStatus, Tone
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import read_config, write_config
@@ -261,7 +263,7 @@ def test_the_end_of_one_of_several_loops_is_not_shown_as_that_of_the_training():
     assert run.step_text() == "step 15 (loop 1 ends at 15)"
     run.observe_all(commits([16, 17], loop=2, last=30))
     assert run.summary() == "step 17 (loop 2 ends at 30)  1.0 steps/s  13 s left in it"
-    assert run.describe(RunStatus.STOPPED) == "stopped as asked after step 17"
+    assert describe(run, RunStatus.STOPPED) == "stopped as asked after step 17"
 
 
 def test_goodput_counts_what_changes_of_members_cost_and_nothing_else():

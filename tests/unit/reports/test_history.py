@@ -9,7 +9,9 @@ from support.events import CONFIG, Kill, MadeUpRun, as_json, worker_id
 from elaswave.reports.chrome_trace import trace
 from elaswave.reports.history import build_history
 from elaswave.reports.page import page
-from elaswave.reports.state import RunState, RunStatus
+from elaswave.reports.state import RunState
+from elaswave.reports.state_text import describe
+from elaswave.reports.status import RunStatus
 from elaswave.reports.summary import build_report
 from elaswave.run.events import Kind
 
@@ -120,7 +122,7 @@ def test_what_all_workers_report_of_a_generation_server_is_shown_once():
             fields = {"rank": rank, "step": 3, "what": what, "url": url, "message": f"{url} {what}"}
             events.append({"t": 1.0 + len(events), "kind": Kind.SERVER, **fields})
             run.observe(events[-1])
-        headlines.append(run.describe(RunStatus.RUNNING))
+        headlines.append(describe(run, RunStatus.RUNNING))
     lines = ["a lost", "b lost", " awaited", "a back", "b back", "a lost"]
     assert [line.text for line in run.lines] == lines
     assert [note.text for note in build_history(events).notes] == [f"step 3: {line}" for line in lines]

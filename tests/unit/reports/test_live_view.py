@@ -11,6 +11,7 @@ from support.terminal import CTRL_C, HIDES_CURSOR, SHOWS_CURSOR, Terminal
 
 from elaswave.reports.live_run import LiveRun
 from elaswave.reports.state import POINTS_MAX
+from elaswave.reports.state_text import activity_of, describe_activity
 from elaswave.reports.top_screen import screen
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=1, step=15)]
@@ -25,9 +26,9 @@ def run_of(run: MadeUpRun, until: float = float("inf")) -> LiveRun:
 def test_every_rank_has_its_state():
     run = MadeUpRun(steps=20, kills=KILLS)
     seen = run_of(run, run.now - 0.01)
-    states = {slot.rank: seen.activity_of(slot, run.now) for slot in seen.rank_states.values()}
+    states = {slot.rank: activity_of(seen, slot, run.now) for slot in seen.rank_states.values()}
     assert states == {0: "training", 1: "free", 2: "training", 3: "training"}
-    assert seen.describe_activity(seen.rank_states[1], "free") == "dead, not replaced"
+    assert describe_activity(seen, seen.rank_states[1], "free") == "dead, not replaced"
     assert seen.rank_states[1].remark == "died: robust mutex"
     assert seen.rank_states[2].remark == "joined after step 11"
     assert [one.lost_ranks for one in seen.recoveries] == [(2,), (1,)]
@@ -61,12 +62,12 @@ def test_a_rank_in_trouble_is_pointed_out():
     run = MadeUpRun(steps=20)
     seen = run_of(run, run.now - 0.01)
     slot = seen.rank_states[3]
-    assert seen.activity_of(slot, run.now + 60) == "no step for 60 s"
+    assert activity_of(seen, slot, run.now + 60) == "no step for 60 s"
     who = {"t": run.now, "rank": 3, "worker_id": slot.worker_id, "pid": slot.pid}
     seen.observe({**who, "kind": "slow", "target_rank": 3, "slow": True, "factor": 2.1, "message": "slow"})
-    assert (seen.activity_of(slot, run.now), slot.slowdown) == ("slow", 2.1)
+    assert (activity_of(seen, slot, run.now), slot.slowdown) == ("slow", 2.1)
     seen.observe({**who, "kind": "span", "name": "restore", "t0": run.now, "t1": run.now})
-    assert seen.activity_of(slot, run.now) == "recovering: restore"
+    assert activity_of(seen, slot, run.now) == "recovering: restore"
 
 
 def test_finished_ranks_are_done_and_nonsense_is_passed_over():
@@ -75,7 +76,7 @@ def test_finished_ranks_are_done_and_nonsense_is_passed_over():
     for event in ({}, {"kind": "view", "t": "x"}, {"kind": "death", "t": 1.0}, {"kind": "span", "t": 1.0, "name": []}):
         seen.observe(event)
     assert seen.finished
-    assert {seen.activity_of(slot, run.now + 999) for slot in seen.rank_states.values()} == {"done"}
+    assert {activity_of(seen, slot, run.now + 999) for slot in seen.rank_states.values()} == {"done"}
 
 
 def test_curves_keep_their_ends_and_have_a_bound():

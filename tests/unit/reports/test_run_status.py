@@ -13,7 +13,8 @@ from elaswave.cli.main import main
 from elaswave.reports.history import build_history
 from elaswave.reports.page import page
 from elaswave.reports.runs import is_over
-from elaswave.reports.state import RunState, RunStatus
+from elaswave.reports.state import RunState
+from elaswave.reports.status import RunStatus
 from elaswave.reports.summary import build_report
 
 MEMBERS = [[0, "a", 1]]

@@ -5,6 +5,7 @@ import pytest
 from elaswave.reports.live_page import live_part
 from elaswave.reports.live_run import LiveRun
 from elaswave.reports.script_run import Restart
+from elaswave.reports.state_text import activity_of
 
 
 def started(t, start, rank=0, cause=""):
@@ -24,9 +25,9 @@ def stopped(t, start, end="restart", failed_t=None):
 def test_a_restart_lasts_from_the_first_failure_to_the_next_step(failed_t, fault_t):
     run = LiveRun()
     run.observe_all([started(0.5, 1), started(0.5, 1, rank=1), step(1, 1, 1), step(50, 1, 50)])
-    assert [run.activity_of(slot, 50) for slot in run.members] == ["training"] * 2
+    assert [activity_of(run, slot, 50) for slot in run.members] == ["training"] * 2
     run.observe_all([stopped(51, 1), stopped(51, 1, failed_t=failed_t)])
-    assert run.activity_of(run.rank_states[0], 51) == "restarting"
+    assert activity_of(run, run.rank_states[0], 51) == "restarting"
     resumed = {"kind": "script_resumed", "t": 56, "start": 3, "step": 40, "lost_steps": 10, "message": "resumed"}
     run.observe_all([started(52, 2, cause="first"), stopped(53, 2, failed_t=53), started(54, 3, cause="second")])
     run.observe_all([resumed, step(56, 3, 41), step(101, 3, 86)])

@@ -11,7 +11,8 @@ from elaswave.config import Config
 from elaswave.core import recovery
 from elaswave.reports.console import PlainProgress
 from elaswave.reports.history import build_history
-from elaswave.reports.state import RunState, RunStatus
+from elaswave.reports.state import RunState
+from elaswave.reports.status import RunStatus
 from elaswave.run.event_fields import Waiting
 from elaswave.run.events import Recorder, Severity
 from elaswave.run.telling import FOLLOWED_VARIABLE, tell, tell_error, tell_warning
