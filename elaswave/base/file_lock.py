@@ -36,8 +36,11 @@ def _acquire(file: TextIO, deadline: Deadline, why_late: str) -> AbstractContext
 
 
 def _lease(path: str, deadline: Deadline, why_late: str) -> AbstractContextManager[object]:
-    """Take a lease. filelock's `FileLock` won't do: without `flock`, a dead holder on another machine keeps it."""
-    import filelock  # late, as it adds an audit hook to the process
+    """Take a lease on a path.
+
+    filelock's `FileLock` raises on NFS without locks, and on Lustre a dead holder on another machine keeps it.
+    """
+    import filelock  # late, as few jobs need it
 
     try:
         return filelock.SoftFileLease(path, lease_duration=LEASE_S).acquire(deadline.left_s())
