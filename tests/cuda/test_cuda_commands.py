@@ -49,7 +49,8 @@ def test_doctor_finds_the_gpus_and_tries_a_script(kind, tmp_path):
     report = answer_of(tmp_path, "doctor", "--json", "--timeout=150", "train.py", kind)
     rows = {row["what"]: row for row in report["table"]}
     assert any(finding["found"].startswith("2 x cuda") for finding in report["findings"])
-    assert (report["ok"], report["workers"]) == (True, 2)
+    assert report["ok"] is True
+    assert report["workers"] == 2
     assert "agrees in 12 steps" in rows["size of an update"]["remark"]
     assert "a replacement has trained" in rows["time to recover"]["remark"]
     assert rows["bitwise identical"]["ours"] == "yes"

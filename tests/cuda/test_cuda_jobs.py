@@ -114,7 +114,8 @@ def test_the_engine_of_deepspeed_has_the_same_losses_within_rounding(options, to
     expected = train(folder, "healthy", case)
     run = train(folder, "killed", case, kill_at=KILL_AT, spares=1, LOST_GPU="0", **LATE_DRIVER)
     assert run.losses == pytest.approx(expected.losses, abs=tolerance)
-    assert (expected.gpus_used, run.gpus_used) == ([0, 1], [0, 1, 1])
+    assert expected.gpus_used == [0, 1]
+    assert run.gpus_used == [0, 1, 1]
     assert run.workers_at_end == 2
 
 

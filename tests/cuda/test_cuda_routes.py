@@ -58,7 +58,9 @@ def test_no_update_is_made_from_wrong_bytes(case, route, healthy, tmp_path):
     run = train(tmp_path, case, f"wrong-{route}")
     run.check_same_bits(healthy(case))
     assert run.output.count(f"its {route} have given wrong results") == 1, run.output
-    assert (last_transport(healthy(case)), last_transport(run), run.gpus_used) == ("nccl", "links", [0, 1])
+    assert last_transport(healthy(case)) == "nccl"
+    assert last_transport(run) == "links"
+    assert run.gpus_used == [0, 1]
 
 
 def test_nccl_is_proved_again_after_a_replacement(healthy, tmp_path):
@@ -100,7 +102,8 @@ def test_after_a_crash_inside_nccl_the_job_starts_again_without_it(case, setting
     assert run.output.count("Fatal Python error") == run.output.count("(ncclAllGather+") == 2, run.output
     assert f"after a crash inside NCCL; the job goes back to {origin}" in run.output
     assert "most workers have crashed inside it" in run.output
-    assert (last_transport(run), run.workers_at_end) == ("links", 2)
+    assert last_transport(run) == "links"
+    assert run.workers_at_end == 2
 
 
 def test_the_probation_of_an_unedited_script_lasts_until_nccl_has_carried_two_steps(tmp_path):
@@ -133,7 +136,8 @@ def test_doctor_tries_nccl_and_leaves_a_report_without_secrets(fault, levels, tm
     text = (tmp_path / done.stdout.split()[-1]).read_text()
     report = json.loads(text)
     assert {row["what"]: row["level"] for row in report["findings"] if row["what"].startswith("NCCL ")} == levels
-    assert (len(report["gpus"]["devices"]), report["gpus"]["topology"]) == (2, ["GPU0 X NV18"])
+    assert len(report["gpus"]["devices"]) == 2
+    assert report["gpus"]["topology"] == ["GPU0 X NV18"]
     assert report["releases"]["torch"]
     assert "open-sesame" not in text
     assert machine.log("nccl-aborted") if fault == "none" else "have given wrong results" in text

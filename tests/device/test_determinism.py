@@ -87,7 +87,8 @@ def test_an_implementation_that_the_script_activates_stays(kernels):
     assert registry.current_flash_attention_impl() == "FA3"
     kernels.calls.clear()
     train()
-    assert (registry.current_flash_attention_impl(), set(kernels.calls)) == ("FA3", {"FA3"})
+    assert registry.current_flash_attention_impl() == "FA3"
+    assert set(kernels.calls) == {"FA3"}
 
 
 @pytest.mark.parametrize("release", [None, "3.0.0"])

@@ -222,14 +222,16 @@ def test_with_the_new_class_a_group_forms_on_its_own_gpu_while_another_waits_for
         group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         group.thread.join(30)
         group.end()
-        assert (earlier.state, group.state) == ("", TorchGroup.READY)
+        assert earlier.state == ""
+        assert group.state == TorchGroup.READY
     finally:
         Nccl2.times_out.set()
     earlier.thread.join(30)
     earlier.end()
     assert "timed out" in earlier.state
     backend = Nccl.made[-1]
-    assert (backend.device, backend.handles_errors) == (DEVICE, b"0")
+    assert backend.device == DEVICE
+    assert backend.handles_errors == b"0"
     assert backend.connect_timeout <= timedelta(minutes=1) < timedelta(hours=1) <= backend.timeout
 
 

@@ -111,7 +111,9 @@ def test_tensors_of_any_kind_arrive_and_only_their_digests_reach_the_host(echo: 
     assert (after.bytes_in - before.bytes_in, after.bytes_out - before.bytes_out) == (0, 16)
     assert (received.takes_gradient, received.form) == (sent.takes_gradient, sent.form)
     for tensor, original in zip(received.tensors, sent.tensors, strict=True):
-        assert (tensor.dtype, tensor.storage_offset(), tensor.is_contiguous()) == (original.dtype, 0, True)
+        assert tensor.dtype == original.dtype
+        assert tensor.storage_offset() == 0
+        assert tensor.is_contiguous() is True
         assert torch.equal(tensor.cpu(), original.detach().cpu())
     assert round_trip(echo, Parcel()).tensors == ()
 

@@ -52,7 +52,8 @@ def test_a_capture_waits_for_nothing_and_needs_few_reads():
     own.begin()
     assert own.restore(held, DEVICE) == []
     assert values_of(replacement) == values_of(script)
-    assert (replacement.total is total, replacement.losses[0].device) == (True, DEVICE)
+    assert replacement.total is total
+    assert replacement.losses[0].device == DEVICE
 
 
 def test_the_main_workers_tensors_pass_a_step_later_without_a_wait(capsys):

@@ -37,7 +37,8 @@ def test_a_kill_changes_no_bit_of_a_run_with_the_fast_attention(kind, tmp_path: 
     assert output.count("last kernel: ['FA3']") == 2, output
     killed, _ = train(tmp_path / "killed", kind, kills=True)
     comparison = compare(healthy, killed)
-    assert (comparison.first_mismatch_step, bool(comparison.digests_compared)) == (None, True)
+    assert comparison.first_mismatch_step is None
+    assert comparison.digests_compared
 
 
 @slow

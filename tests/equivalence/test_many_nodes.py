@@ -73,7 +73,9 @@ def test_a_trace_runs_to_its_end(tmp_path: Path, engine: str, tick_s: float, not
     assert {step: digest for run in runs for step, digest in digests(run).items() if step <= steps} == reference
     assert [text for run in runs for text in violations(check(run))] == []
     results = report.history.run.trace
-    assert (results["ticks"], results["runs"], results["fallbacks"]) == (6, 2, 0 if notice_s else 1)
+    assert results["ticks"] == 6
+    assert results["runs"] == 2
+    assert results["fallbacks"] == (0 if notice_s else 1)
     assert results["lost_steps"] == 0 or not notice_s
     assert 0 < results["goodput"] + results["lost"] <= 1
     assert "goodput" in dict(facts(report))["spot trace"]

@@ -60,7 +60,9 @@ def test_snapshot_counts_what_each_copy_costs(bench):
 def test_consistency_finds_equal_bits_and_the_faulty_processor(bench):
     words = "consistency --runs 1 --seed 336 --faults 0 --wrong 1 --healthy-steps 30 --cost-steps 16"
     rows, targets = bench(words, "consistency.FAULTS_PER_RUN = 3", "silent_corruption.USUAL = 32, 8")
-    assert (rows["elaswave"]["mismatches"], rows["elaswave"]["failed_runs"], targets["false alarms"]) == (0, 0, 0)
+    assert rows["elaswave"]["mismatches"] == 0
+    assert rows["elaswave"]["failed_runs"] == 0
+    assert targets["false alarms"] == 0
     assert min(rows["elaswave"]["faults"], rows["healthy"]["compared"]) > 0
     assert rows["products, 1 value in 100"]["found"] == 1
     assert sum("cost_percent" in row for row in rows.values()) == 4
@@ -84,7 +86,8 @@ def test_growth_compares_each_size_with_the_usual_one(bench):
     rows, targets = bench(words, *small, *few, "worker_costs.KINDS = ['loop']")
     assert rows.pop("real workers: loop on 8")["messages"] > 0
     assert [*targets] == [f"{name}, {key}" for name in rows if f"2 times {name}" in rows for key in rows[name]]
-    assert (len(rows), len(targets)) == (2 * 7, 9)
+    assert len(rows) == 2 * 7
+    assert len(targets) == 9
 
 
 def test_overhead_trains_the_same_in_loops_and_in_deepspeed(bench):

@@ -31,7 +31,8 @@ def test_a_sharded_model_is_recorded_down_to_its_exchanges(capsys: pytest.Captur
     assert exact["step_ms"] > exact["to_host_ms"], "the step waits for its snapshots"
     reduced = 8 * parameters
     assert exact["exchanged_gb"] * 1e9 == pytest.approx(gathered + reduced + to_neighbours, rel=1e-3)
-    assert (plain["agreements"], exact["agreements"]) == (0, 5)
+    assert plain["agreements"] == 0
+    assert exact["agreements"] == 5
     assert exact["launches"] - plain["launches"] <= 800
     assert exact["python_calls"] > plain["python_calls"] > plain["launches"]
     assert all(row.keys() == plain.keys() for row in result["contenders"].values())

@@ -98,7 +98,8 @@ assert is_readable(2000, 30.0)
 
 def test_a_job_admits_the_light_workers_of_the_bench():
     (figures,) = control_costs.measure(16, [Case.START]).values()
-    assert (figures["expelled"], figures["elected"]) == (0, 1)
+    assert figures["expelled"] == 0
+    assert figures["elected"] == 1
 
 
 @pytest.mark.slow

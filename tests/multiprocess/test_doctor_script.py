@@ -170,7 +170,8 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path, tmp_path_f
     install_command(new_home / "toolkit", TOOLKIT, monkeypatch)
     rows, problems, left_open = try_script(tmp_path, "accelerate", "wrong", ("toolkit", "train"))
     assert rows["command"]["remark"] == "toolkit calls torchrun with train.py"
-    assert (problems, left_open) == ({*NUMBERS, "size of an update"}, {END})
+    assert problems == {*NUMBERS, "size of an update"}
+    assert left_open == {END}
     assert (rows["number of updates"]["stock"], rows["number of updates"]["ours"]) == ("32", "64")
     assert rows["learning rate"]["remark"] == "agrees in 12 steps"
     assert rows["logged losses"]["remark"].endswith("DIFFERS in step 1")
@@ -238,8 +239,10 @@ def test_a_script_gets_what_its_command_gives_it(launcher, workers, told, tmp_pa
     monkeypatch.delenv("PYTHONPATH", raising=False)
     line = f"cd other; PYTHONPATH=$PYTHONPATH:.. {launcher} -m step 'a b'"
     with trial_of_line(line, tmp_path, monkeypatch) as (trial, row):
-        assert (trial.words, trial.workers) == (["-m", "step", "a b"], workers)
-        assert (Path.cwd().name, os.environ["PYTHONPATH"]) == ("other", "..")
+        assert trial.words == ["-m", "step", "a b"]
+        assert trial.workers == workers
+        assert Path.cwd().name == "other"
+        assert os.environ["PYTHONPATH"] == ".."
         assert row.remark.endswith(told)
     assert not list(tmp_path.glob("command/*.json")), "it has the user's variables"
 

@@ -81,7 +81,8 @@ def test_a_standby_that_does_not_fit_is_not_started(cgroup, job: ToyJob):
     agent = start(job, cgroup, 1400, LOOP.format(data_mb=500), "--max-restarts=3")
     job.wait_until(lambda: "no standby fits into memory" in job.output(agent))
     (job.folder / "ends").touch()
-    assert (job.ended(agent), kills_in(cgroup)) == (0, 0), job.story()
+    assert job.ended(agent) == 0, job.story()
+    assert kills_in(cgroup) == 0, job.story()
 
 
 @pytest.mark.slow
@@ -91,7 +92,8 @@ def test_a_standby_is_ended_before_the_kernel_kills_anything(cgroup, job: ToyJob
     (job.folder / "grows").touch()
     job.wait_until(lambda: "the standby was ended to leave the workers their memory" in job.output(agent))
     (job.folder / "ends").touch()
-    assert (job.ended(agent), kills_in(cgroup)) == (0, 0), job.story()
+    assert job.ended(agent) == 0, job.story()
+    assert kills_in(cgroup) == 0, job.story()
 
 
 def test_a_worker_that_is_killed_for_memory_is_reported_as_that(cgroup, job: ToyJob):

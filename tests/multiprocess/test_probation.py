@@ -67,7 +67,9 @@ def run(job, condition, failure=RAISE, options=(), **variables):
 )
 def test_what_fails_only_with_elaswave_runs_without_it(step, failure, options, error, job: ToyJob):
     status, shown = run(job, f"is_elastic and step == {step}", failure, options)
-    assert (status, shown.count(AGAIN), shown.count(STOCK)) == (0, 1, 2), shown
+    assert status == 0, shown
+    assert shown.count(AGAIN) == 1, shown
+    assert shown.count(STOCK) == 2, shown
     (kept,) = {path.resolve() for path in job.folder.rglob("first-error.txt")}
     assert error in kept.read_text()
 
@@ -81,7 +83,8 @@ def catching_refusal(handler):
 @pytest.mark.parametrize(("step", "chosen_status"), [(1, 1), (0, 0)])
 def test_a_script_that_catches_a_refusal_falls_back_and_is_told_why(step, chosen_status, job: ToyJob):
     status, shown = run(job, f"step == {step}", catching_refusal(f"raise SystemExit({chosen_status})"))
-    assert (status, shown.count("stock: 2")) == (0, 2), shown
+    assert status == 0, shown
+    assert shown.count("stock: 2") == 2, shown
     (line,) = [line for line in shown.splitlines() if AGAIN in line]
     assert "gather" in line
 
@@ -92,7 +95,10 @@ def test_a_script_that_catches_a_refusal_falls_back_and_is_told_why(step, chosen
 )
 def test_a_refusal_that_is_caught_later_is_named(handler, fails, told, job: ToyJob):
     status, shown = run(job, "step == 4", catching_refusal(handler))
-    assert (bool(status), told in shown, "gather" in shown, AGAIN in shown) == (fails, True, True, False), shown
+    assert bool(status) == fails, shown
+    assert told in shown, shown
+    assert "gather" in shown, shown
+    assert AGAIN not in shown, shown
 
 
 CATCHES_THE_END = """
@@ -125,7 +131,9 @@ def test_a_worker_that_catches_the_end_of_its_job_waits_for_no_successor(job: To
     (job.folder / "script.py").write_text(CATCHES_THE_END)
     agent = job.torchrun(2, command=["script.py"], environment={"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"})
     status, shown = job.ended(agent, timeout_s=120), job.output(agent)
-    assert (bool(status), "step 4 is saved" in shown, "has caught all" in shown) == (True, True, True), shown
+    assert status, shown
+    assert "step 4 is saved" in shown, shown
+    assert "has caught all" in shown, shown
 
 
 FAILS_ONCE_THEN_REFUSES = (
@@ -140,26 +148,34 @@ FAILS_ONCE_THEN_REFUSES = (
 @pytest.mark.slow
 def test_errors_before_a_fallback_do_not_fail_the_script_that_finishes(job: ToyJob):
     status, shown = run(job, "is_elastic", FAILS_ONCE_THEN_REFUSES, ELASWAVE_SPARES="0")
-    assert (status, "unforeseen" in shown, shown.count(AGAIN), shown.count("stock: 2")) == (0, True, 1, 2), shown
+    assert status == 0, shown
+    assert "unforeseen" in shown, shown
+    assert shown.count(AGAIN) == 1, shown
+    assert shown.count("stock: 2") == 2, shown
 
 
 @pytest.mark.slow
 def test_an_error_of_the_script_is_tried_once_more_and_shown_once(job: ToyJob):
     status, shown = run(job, "step == 1", f"is_elastic or accelerator.wait_for_everyone(); {RAISE}")
-    assert (status, shown.count(STOCK), shown.count("Traceback")) == (1, 2, 1), shown
+    assert status == 1, shown
+    assert shown.count(STOCK) == 2, shown
+    assert shown.count("Traceback") == 1, shown
     assert "error: KeyError: 'unforeseen'" in shown
 
 
 @pytest.mark.parametrize(("step", "variables"), [(3, {}), slow(1, {"ELASWAVE_FALLBACK": "0"})])
 def test_no_fallback_comes_later_or_against_the_operator(step, variables, job: ToyJob):
     status, shown = run(job, f"step == {step}", **variables)
-    assert (status, AGAIN in shown, "unforeseen" in shown) == (1, False, True), shown
+    assert status == 1, shown
+    assert AGAIN not in shown, shown
+    assert "unforeseen" in shown, shown
 
 
 @pytest.mark.parametrize("text", [slow(REFUSED), "torch.distributed.init_process_group"])
 def test_an_operator_can_forbid_the_other_fallbacks(text, job: ToyJob):
     status, shown = run(job, "True", f"{text}; __import__('signal').pause()", ELASWAVE_FALLBACK="0")
-    assert (status, NOT_AGAIN in shown) == (1, True), shown
+    assert status == 1, shown
+    assert NOT_AGAIN in shown, shown
 
 
 @pytest.mark.parametrize(

@@ -45,14 +45,18 @@ def run(job, habits, restarts=100):
 @pytest.mark.parametrize(("habits", "restarts"), [("step-2", 3), ("start", 0), ("other-rates", 3)])
 def test_what_fails_only_with_elaswave_runs_without_it(habits, restarts, job: ToyJob):
     for status, shown in run(job, habits, restarts):
-        assert (status, shown.count(AGAIN), shown.count("trained: False [0, 1]")) == (0, 1, 1), job.outputs(3000)
+        assert status == 0, job.outputs(3000)
+        assert shown.count(AGAIN) == 1, job.outputs(3000)
+        assert shown.count("trained: False [0, 1]") == 1, job.outputs(3000)
 
 
 @pytest.mark.draw(1)
 @pytest.mark.parametrize(("habits", "fallbacks"), [slow("step-3", 0), slow("step-1 always", 1)])
 def test_a_later_error_or_one_of_the_script_ends_all_nodes(habits, fallbacks, job: ToyJob):
     for status, shown in run(job, habits):
-        assert (status, shown.count(AGAIN), "unforeseen" in shown) == (1, fallbacks, True), job.outputs(3000)
+        assert status == 1, job.outputs(3000)
+        assert shown.count(AGAIN) == fallbacks, job.outputs(3000)
+        assert "unforeseen" in shown, job.outputs(3000)
 
 
 @pytest.mark.slow

@@ -52,7 +52,8 @@ def test_kubernetes_knows_every_field(path):
     kubernetes_validate.validate(job, KUBERNETES, strict=True)
     (part,) = document["spec"]["replicatedJobs"]
     pods = job["spec"]["completions"]
-    assert (part["replicas"], job["spec"]["parallelism"]) == (1, pods)
+    assert part["replicas"] == 1
+    assert job["spec"]["parallelism"] == pods
     names = [f"{document['metadata']['name']}-{part['name']}-0-{index}" for index in range(pods)]
     options = check_command(job["spec"]["template"]["spec"]["containers"][0]["args"], names)
     assert options["nnodes"].startswith(f"{pods}:")
@@ -72,12 +73,14 @@ def test_a_pod_opens_the_volume_of_the_runs_to_its_user(recipe, tmp_path):
     """As where the storage's driver ignores `fsGroup`. Storage that forbids it doesn't fail the pod."""
     pod = recipes.batch_job(recipe)["spec"]["template"]["spec"]
     (init,) = pod["initContainers"]
-    assert (init["image"], init["securityContext"]) == (pod["containers"][0]["image"], {"runAsUser": 0})
+    assert init["image"] == pod["containers"][0]["image"]
+    assert init["securityContext"] == {"runAsUser": 0}
     assert all(mount in pod["containers"][0]["volumeMounts"] for mount in init["volumeMounts"])
     for folder in (tmp_path / "missing", tmp_path):
         run(*(word.replace("/runs", str(folder)) for word in init["command"]))
     if os.geteuid() == 0:
-        assert (tmp_path.stat().st_gid, tmp_path.stat().st_mode & 0o2070) == (pod["securityContext"]["fsGroup"], 0o2070)
+        assert tmp_path.stat().st_gid == pod["securityContext"]["fsGroup"]
+        assert tmp_path.stat().st_mode & 0o2070 == 0o2070
 
 
 def test_the_image_looks_for_the_driver_where_gke_mounts_it():

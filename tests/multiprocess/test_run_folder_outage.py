@@ -88,5 +88,7 @@ def test_survivors_live_on_and_a_replacement_waits_for_the_storage(first_step, v
     (job.folder / "outage").unlink()
     assert job.ended(launcher, 150) == 0, job.story()
     shown = job.output(launcher)
-    assert (shown.count("ends with 2 workers"), shown.count("died"), "Traceback" in shown) == (2, 1, False), shown
+    assert shown.count("ends with 2 workers") == 2, shown
+    assert shown.count("died") == 1, shown
+    assert "Traceback" not in shown, shown
     assert (job.folder / "runs" / "latest" / "began").exists()

@@ -105,7 +105,8 @@ def test_faults_come_at_their_steps_and_top_and_report_show_the_restarts(job: To
     results = json.loads((run_of(job) / "report.json").read_text())
     assert [(restart["step"], restart["resumed_step"]) for restart in results["restarts"]] == [(8, 5), (17, 15)]
     assert [restart["fault_s"] for restart in results["restarts"]] == [fault["t_s"] for fault in results["faults"]]
-    assert (results["mttr"]["n"], results["steps"]["last"]) == (2, 20)
+    assert results["mttr"]["n"] == 2
+    assert results["steps"]["last"] == 20
     assert results["steps"]["steps_per_s"] > 0
     assert "died: SIGKILL" in (run_of(job) / "report.html").read_text()
 
@@ -130,7 +131,9 @@ def test_the_record_outlives_the_first_node(habits, job: ToyJob):
     assert sorted(job.ended(agent) for agent in agents) == [-signal.SIGKILL, 0], job.story()
     assert resumes_in("".join(map(job.output, agents))) == [(5, 3)], job.story()
     run = read_history(run_of(job)).run
-    assert (run.step, run.num_workers, run.status(over=True)) == (20, 1, "finished")
+    assert run.step == 20
+    assert run.num_workers == 1
+    assert run.status(over=True) == "finished"
     assert run.script.restarts[-1].mttr_s > 0
 
 

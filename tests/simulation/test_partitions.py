@@ -145,7 +145,10 @@ def test_a_scenario_that_fails_becomes_small():
     )
     small = shrink(scenario, lambda candidate: any(fault.kind is Kind.CUT for fault in candidate.faults))
     assert [fault.kind for fault in small.faults] == [Kind.CUT]
-    assert (len(small.hosts), small.workers, small.spares, small.skewed) == (2, 1, 0, False)
+    assert len(small.hosts) == 2
+    assert small.workers == 1
+    assert small.spares == 0
+    assert small.skewed is False
 
 
 @pytest.mark.parametrize("kind", [Kind.ADD_NODE, Kind.LEAVE, Kind.KILL_WORKER, Kind.KILL_NODE, Kind.RESET])

@@ -23,7 +23,9 @@ def quiet() -> ew.Config:
 def test_it_offers_what_the_manual_names():
     with ew.join(quiet()) as job:
         assert {name for name in dir(job) if not name.startswith("_")} == TOLD | OF_LOOPS | OF_LAYERS
-        assert (job.step, job.rank, job.is_main) == (0, 0, True)
+        assert job.step == 0
+        assert job.rank == 0
+        assert job.is_main is True
 
 
 def test_a_job_trains_either_layers_or_a_loop():

@@ -155,7 +155,8 @@ def test_a_late_refusal_or_error_saves_the_state_and_says_how_to_continue(case, 
         settings = re.findall(rf"step {saved} is saved.*continue with: .*(--checkpoint.resume=[^\s']+)", output)
         assert len({*settings}) == 1, output
         if "1 / 0" in str(code):
-            assert ("ZeroDivisionError" in output, len(settings)) == (True, 1), output
+            assert "ZeroDivisionError" in output, output
+            assert len(settings) == 1, output
         resume = {"ELASWAVE_SETTINGS": settings[0]}
     train(**resume)
     train()

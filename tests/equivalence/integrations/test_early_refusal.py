@@ -35,4 +35,5 @@ def test_a_worker_that_ends_in_its_handler_has_told_of_the_refusal(tmp_path):
     (script := tmp_path / "train.py").write_text(SCRIPT)
     variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
     output = run_to_end(tmp_path, 2, [str(script)], variables, launcher=warm.TORCHRUN_FRAMEWORKS)
-    assert ("as under torchrun" in output, output.count("steps: 4;")) == (True, 2), output
+    assert "as under torchrun" in output, output
+    assert output.count("steps: 4;") == 2, output

@@ -68,7 +68,8 @@ def test_a_stopped_job_resumes_on_fewer_workers_and_saves_what_from_pretrained_l
     final = tmp_path / "resumed/out/final"
     assert load_file(final / "model.safetensors").keys() == load_file(tmp_path / "base/model.safetensors").keys()
     model, report = AutoModelForCausalLM.from_pretrained(final, output_loading_info=True)
-    assert (model.dtype, [*filter(None, report.values())]) == (torch.bfloat16, [])
+    assert model.dtype == torch.bfloat16
+    assert [*filter(None, report.values())] == []
 
 
 @pytest.mark.slow

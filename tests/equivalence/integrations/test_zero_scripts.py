@@ -54,7 +54,8 @@ def train_cold(folder: Path, arguments: dict, die: str, **variables: str) -> dic
     (folder / "marks").mkdir(parents=True)
     variables |= {"ACCELERATE_USE_CPU": "1", "DIE": die, "MARKS": str(folder / "marks")}
     output = run_to_end(folder, 2, words(folder, arguments), variables, launcher=COLD)
-    assert (output.count("died: SIGKILL"), "under torchrun" in output) == (len(die.split(",")), False), output
+    assert output.count("died: SIGKILL") == len(die.split(",")), output
+    assert "under torchrun" not in output, output
     return results_in(folder)
 
 

@@ -61,5 +61,6 @@ def test_the_job_goes_on_or_saves_a_step_from_which_it_resumes(part, has_kill, j
 @pytest.mark.slow
 def test_the_weights_are_saved_if_no_checkpoint_can_be(job: TrainJob):
     status, shown = run(job, "trainer", BREAKS.format(PARTS["storing"]) + KILLS)
-    assert (bool(status), "the trained weights are in" in shown) == (True, True), shown
+    assert status, shown
+    assert "the trained weights are in" in shown, shown
     assert any(job.folder.rglob("weights.pt"))

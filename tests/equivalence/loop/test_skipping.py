@@ -83,7 +83,8 @@ def test_a_resumed_run_has_the_same_bits_and_replays_only_what_it_must(names, tm
 def test_a_resumed_run_whose_first_step_differs_replays_all_steps(workers, job: TrainJob, tmp_path: Path):
     script, expected = trained(tmp_path, UNSEEN.script())
     status, shown = run_resumed(job, script, workers, resuming(tmp_path))
-    assert (status, bits(shown)) == (0, expected), shown
+    assert status == 0, shown
+    assert bits(shown) == expected, shown
     assert "step 29 has given other weights than in the run that wrote the checkpoint. The run starts again" in shown
 
 
@@ -91,7 +92,8 @@ def test_an_edited_script_is_told_that_its_first_step_differs_and_goes_on(tmp_pa
     script, expected = trained(tmp_path, CASES["plain"].script())
     Path(script).write_text(Case(0, setup="f = 2.0").script())
     status, shown = run_resumed(None, script, 0, resuming(tmp_path))
-    assert (status, len(bits(shown) - expected)) == (0, 1), shown
+    assert status == 0, shown
+    assert len(bits(shown) - expected) == 1, shown
     assert "as expected with another script" in shown
     assert "starts again" not in shown
 
@@ -107,7 +109,8 @@ def test_a_new_worker_that_differs_after_skipping_is_followed_by_one_that_replay
     (tmp_path / "faults.toml").write_text(fault([2], "forward", 20))
     variables = {"BATCHES": "3", "ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "ELASWAVE_SPARES": "1"}
     status, shown = run_resumed(job, str(tmp_path / "waits.py"), 3, variables)
-    assert (status, BITS.findall(shown)) == (0, 3 * [*expected]), job.story()
+    assert status == 0, job.story()
+    assert BITS.findall(shown) == 3 * [*expected], job.story()
     assert shown.count("from now on, new workers replay all steps") == 1, job.story()
     first, second = replayed_steps(job.run_folder)
     assert first <= 4 < 20 < second
@@ -131,7 +134,8 @@ def test_a_new_worker_whose_own_checkpoint_lies_within_skipped_steps_replays_the
     first = job.torchrun(2, "1:2", command=[script], environment=variables, restarts=0)
     job.wait("step_committed", step=30 - 1)
     second = job.torchrun(1, "1:2", command=[script], environment=variables | {"DONE": "20"})
-    assert (job.ended(second), job.ended(first)) == (0, 0), job.story()
+    assert job.ended(second) == 0, job.story()
+    assert job.ended(first) == 0, job.story()
     assert bits(job.output(first)) == bits(job.output(second)) == expected, job.story()
     assert len(job.history().faults) == 1, job.story()
     assert max(replayed_steps(job.run_folder)) <= 4, job.story()
@@ -151,7 +155,8 @@ def test_a_checkpoint_resumes_though_its_replay_fails(workers, job: TrainJob, tm
     """Also where the launcher may restart no worker."""
     script, expected = trained(tmp_path, ROTATED.script())
     status, shown = run_resumed(job, script, workers, resuming(tmp_path), restarts=0)
-    assert (status, BITS.findall(shown)) == (0, max(1, workers) * [*expected]), shown
+    assert status == 0, shown
+    assert BITS.findall(shown) == max(1, workers) * [*expected], shown
     tries = re.findall(
         r"failed in the replay of step 10 \(FileNotFoundError.*The run starts again, and (\w+ \w+)", shown
     )
@@ -194,7 +199,8 @@ def test_a_script_whose_code_between_loops_fails_is_told_a_remedy_that_works(wor
 
     Path(script).write_text(EPOCHS.format(first="job.resume_epoch()"))
     status, shown = run_resumed(new_job("edited"), script, workers, resuming(tmp_path))
-    assert (status, bits(shown)) == (0, expected), shown
+    assert status == 0, shown
+    assert bits(shown) == expected, shown
 
 
 @slow
@@ -215,7 +221,8 @@ def test_a_replay_that_advances_outlasts_all_timeouts(new_job, tmp_path: Path):
             agent = run.torchrun(2, options=options, command=[script], environment=variables)
             status, shown = run.ended(agent), run.output(agent)
             order = [*map(int, steps.read().split())]
-        assert (status, BITS.findall(shown)) == (0, 2 * [*expected]), shown
+        assert status == 0, shown
+        assert BITS.findall(shown) == 2 * [*expected], shown
         assert sorted(order) == sorted(2 * [*range(1, 29)]), shown
         assert order[: order.index(28)].count(1) == 2
         assert ("the resumed run replays past steps" in shown) or slow_rank == "1"
@@ -242,7 +249,9 @@ def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, t
         return BITS.findall(shown), replayed_steps(run.run_folder)
 
     expected, replayed = run("healthy")
-    assert (len(expected), len(set(expected)), replayed) == (2, 1, [])
+    assert len(expected) == 2
+    assert len(set(expected)) == 1
+    assert replayed == []
     (tmp_path / "faults.toml").write_text(fault([1], "forward", 100) + fault([1], "forward", 170))
     faults = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "101 171"}
     results, (early, _, early_worker, late_worker) = run("early", **resuming(tmp_path / "healthy", 90), **faults)

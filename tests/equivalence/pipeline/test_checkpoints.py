@@ -163,5 +163,6 @@ def test_a_job_keeps_its_checkpoints_at_a_url_and_goes_on_from_there(starter: St
     kept = [*EVERY, *CONSTANT, f"--checkpoint.folder=local://{tmp_path}/kept"]
     first = digests(history_of(starter, tmp_path / "first", overrides=kept, faults=fault([1], "forward", 3), steps=4))
     second = digests(history_of(starter, tmp_path / "again", overrides=[*kept, "--checkpoint.resume=auto"], workers=2))
-    assert (min(second), first | second) == (5, whole)
+    assert min(second) == 5
+    assert first | second == whole
     assert not (tmp_path / "first" / folders.SUBFOLDER).exists()

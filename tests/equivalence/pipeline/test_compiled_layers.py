@@ -41,6 +41,7 @@ def test_a_kill_that_moves_layers_and_a_replacement_change_no_bit(tmp_path: Path
         history = job.wait(400)
     assert digests(history) == expected
     assert all(any(tmp_path.glob(f"cache-{name}/*/*.so")) for name in ("one", "two"))
-    assert (len(history.deaths), history.slow) == (1, ())
+    assert len(history.deaths) == 1
+    assert history.slow == ()
     recoveries = [event for event in Follower(tmp_path / "two").drain() if event["kind"] == Kind.RECOVERY]
     assert len({str(event["layers"]) for event in recoveries if event["rank"] == 0}) > 1, "its layers have changed"

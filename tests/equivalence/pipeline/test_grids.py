@@ -63,4 +63,5 @@ def test_down_to_one_and_back_up(starter: Starter, folder: Path, reference: dict
     faults = fault([1], "forward", 2) + fault([2], "vote", 3) + fault([3], "commit", 4) + fault([1], "reduce", 5)
     history = history_of(starter, folder, faults=faults, overrides=[TWO_STAGES])
     assert digests(history) == reference
-    assert (history.clocks, energy_of(history)) == ((), None), "clocks are left alone unless a setting asks"
+    assert history.clocks == (), "clocks are left alone unless a setting asks"
+    assert energy_of(history) is None, "clocks are left alone unless a setting asks"

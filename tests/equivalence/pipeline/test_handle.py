@@ -56,7 +56,9 @@ def run_alone(job: TrainJob, *settings: str) -> dict:
 def test_alone(job: TrainJob):
     run_alone(job)
     (outcomes,) = checked_outcomes(job.folder)
-    assert (outcomes["is_main"], outcomes["rank"], outcomes["size"]) == ([True] * 4, [0] * 4, [0, 1, 1, 1])
+    assert outcomes["is_main"] == [True] * 4
+    assert outcomes["rank"] == [0] * 4
+    assert outcomes["size"] == [0, 1, 1, 1]
 
 
 @pytest.mark.slow

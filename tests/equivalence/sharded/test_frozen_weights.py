@@ -85,4 +85,5 @@ def test_a_standby_reads_its_shard_within_the_step_that_was_hit(weights: str, jo
     assert job.ended(agent) == 0, job.story()
     assert TOLD.findall(job.output(agent)) == expected, job.story()
     history = job.history()
-    assert (len(history.faults), len(history.commits)) == (2, 3 * 9), job.story()
+    assert len(history.faults) == 2, job.story()
+    assert len(history.commits) == 3 * 9, job.story()

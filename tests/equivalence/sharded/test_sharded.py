@@ -92,7 +92,8 @@ def test_optimizers_of_unsharded_parameters_survive_failures_and_the_main_worker
     wounding["KILLED_ONCE"] = str(tmp_path / "killed")
     agent = job.torchrun(4, command=[SCRIPT, what, "--elasticity.recheck=0.5"], environment=whole | wounding)
     assert job.ended(agent) == 0, job.story()
-    assert (len(job.history().faults), (tmp_path / "killed").exists()) == (1, True)
+    assert len(job.history().faults) == 1
+    assert (tmp_path / "killed").exists()
     assert "AssertionError" not in job.output(agent)
     assert sorted({*TOLD.findall(job.output(agent))}) == sorted(TOLD.findall(job.output(healthy))) != [], job.story()
 

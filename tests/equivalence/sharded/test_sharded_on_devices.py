@@ -159,7 +159,8 @@ def test_within_a_node_gradients_travel_unrounded(job: TrainJob):
 def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
     costs = costs_of_step(job, node_size=1)
     batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
-    assert (costs["gathers"], costs["reductions"]) == (2 * batches * units, batches * units), "as plain FSDP2"
+    assert costs["gathers"] == 2 * batches * units, "as plain FSDP2"
+    assert costs["reductions"] == batches * units, "as plain FSDP2"
     assert costs["bytes of gathers"] == 2 * batches * 4 * elements
     assert costs["bytes of reductions"] == batches * 8 * elements
     assert costs["bytes of sends"] == 12 * elements // 2, "its shard"

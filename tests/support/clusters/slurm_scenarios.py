@@ -205,7 +205,8 @@ def whole_nodes(cluster: Cluster, _variant: str) -> str:
     seen = set(re.findall(r"^has (.*)", text_of(job.log), re.MULTILINE))
     assert seen == {json.dumps([CPUS, str(GPUS), ",".join(map(str, range(GPUS)))])}, seen
     assert "ValueError: a typo" in text_of(job.log)
-    assert (fields["ExitCode"], fields["NumCPUs"]) == ("1:0", str(CPUS))
+    assert fields["ExitCode"] == "1:0"
+    assert fields["NumCPUs"] == str(CPUS)
     return "all processors, a worker per GPU; a script's error ends it FAILED"
 
 

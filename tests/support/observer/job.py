@@ -55,7 +55,8 @@ def _run(folder: Path, observer: str, part: str, given: dict) -> Run:
         output = job.output(agent)
     finished = Run(folder, size)
     last_records = [records[-1:] for records in finished.records]
-    assert (status, last_records) == (0, [[{"finished": True}]] * size), f"{last_records!s:.500}\n{output[-4000:]}"
+    assert status == 0, f"{last_records!s:.500}\n{output[-4000:]}"
+    assert last_records == [[{"finished": True}]] * size, f"{last_records!s:.500}\n{output[-4000:]}"
     assert ("died: SIGKILL" in output) == has_kill, output
     for line in known.lines_for(known.PATH.read_text(), observer, part) if folder.name != "stock" else ():
         assert line in output, output

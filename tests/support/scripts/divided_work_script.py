@@ -60,7 +60,8 @@ def precompute(accelerator):
     if not Path("cache").exists():
         loader = accelerator.prepare(DataLoader(range(7), 2, shuffle=True))
         parts = [accelerator.gather_for_metrics(batch) for batch in loader]
-        assert (len(parts), sorted(torch.cat(parts).tolist())) == (2, [*range(7)])
+        assert len(parts) == 2
+        assert sorted(torch.cat(parts).tolist()) == [*range(7)]
         if accelerator.is_main_process:
             Path("cache").touch()
         accelerator.wait_for_everyone()

@@ -48,7 +48,8 @@ def test_commands_on_macos_end_with_one_sentence(command):
     code = f"{AS_ON_MACOS}\nfrom elaswave.cli.main import main\nraise SystemExit(main([{command!r}]))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     (line,) = done.stderr.splitlines()
-    assert (done.returncode, SENTENCE in line) == (1, True)
+    assert done.returncode == 1
+    assert SENTENCE in line
 
 
 @pytest.mark.parametrize("script", ["import elaswave; elaswave.join()", "import elaswave.auto"])

@@ -32,7 +32,8 @@ SEAL = "from elaswave.launch import write_sandbox\nwrite_sandbox.begin([])\n"
 def test_what_the_terminal_shows(script, shown):
     command = [sys.executable, "-c", "import logging, sys\n" + script]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
-    assert (done.returncode, done.stderr) == (0, shown)
+    assert done.returncode == 0
+    assert done.stderr == shown
 
 
 def test_the_library_writes_no_message_past_the_logger():

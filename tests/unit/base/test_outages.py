@@ -44,7 +44,8 @@ def test_an_outage_is_waited_out_but_not_for_ever(monkeypatch):
 
 
 def test_an_error_is_not_taken_for_a_missing_file(tmp_path, monkeypatch):
-    assert (patient_reads.exists(tmp_path), patient_reads.exists(tmp_path / "missing")) == (True, False)
+    assert patient_reads.exists(tmp_path) is True
+    assert patient_reads.exists(tmp_path / "missing") is False
     with monkeypatch.context() as patch:
         patch.setattr("os.stat", Mock(side_effect=DOWN))
         with pytest.raises(OSError, match="down"):

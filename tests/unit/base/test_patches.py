@@ -110,7 +110,8 @@ def test_a_missing_target_is_one_error_with_the_release_to_install(target, monke
     assert [finding.level for finding in doctor.patch_findings()] == ["ok"]
     monkeypatch.setattr(doctor, "installed", lambda package: "9.0")
     missing, untested = doctor.patch_findings()
-    assert (f"has no {target.replace(':', '.')}" in missing.found, untested.found) == (True, "torch 9.0 is not tested")
+    assert f"has no {target.replace(':', '.')}" in missing.found
+    assert untested.found == "torch 9.0 is not tested"
 
 
 def test_a_missing_package_is_not_taken_for_another_release(monkeypatch):
@@ -136,7 +137,8 @@ unfinished = batches(Patch(name="late", reads=("types:FrameType.f_lasti",), reas
 next(unfinished)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)
-    assert (done.stdout, done.stderr) == ("closed", "")
+    assert done.stdout == "closed"
+    assert done.stderr == ""
 
 
 def test_doctor_does_not_call_a_tested_torch_untested_because_it_lacks_fully_shard(monkeypatch):

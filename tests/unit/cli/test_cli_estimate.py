@@ -92,5 +92,6 @@ def test_a_mistake_is_one_line(capsys: pytest.CaptureFixture[str], words: str, s
     except SystemExit as end:
         status = end.code
     err = capsys.readouterr().err
-    assert (status, err.count("\n")) == (2, 1)
+    assert status == 2
+    assert err.count("\n") == 1
     assert said in err

@@ -66,7 +66,9 @@ def test_a_config_of_deepspeed_yields_to_the_command_line(config_file: Path, tmp
     assert main(["launch", *words]) == 0
     (command,) = torchrun.commands
     training = load(config_file, [word for word in command if word.startswith("--training.")]).training
-    assert (training.train_batch_size, training.micro_batch_size, training.clip_norm) == (6, 3, 2)
+    assert training.train_batch_size == 6
+    assert training.micro_batch_size == 3
+    assert training.clip_norm == 2
 
 
 def test_a_pipe_is_no_config(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

@@ -77,7 +77,8 @@ def test_a_reader_that_went_away_is_no_traceback():
     child.stdout.close()
     child.stdout = None
     _, err = child.communicate(timeout=30)
-    assert (child.returncode, err) == (1, b"")
+    assert child.returncode == 1
+    assert err == b""
 
 
 def test_ctrl_c_while_a_dataclass_is_made_ends_with_its_status(tmp_path):

@@ -30,7 +30,8 @@ def test_options_before_the_script_win_over_its_own_settings(started):
     job = started("run", *options, "my train.py", "--checkpoint", "mine.pt")
     assert job.command == ("my train.py", "--checkpoint", "mine.pt")
     checkpoint = with_launcher_settings(load(None, ["--checkpoint.every_steps=7"]), job.environment).checkpoint
-    assert (checkpoint.every_steps, checkpoint.resume) == (100, "auto")
+    assert checkpoint.every_steps == 100
+    assert checkpoint.resume == "auto"
     assert with_launcher_settings(load(None, []), job.environment).elasticity.recheck == 0
     assert main(["run", "--checkpoint.every_steps=often", "my train.py"]) == 2
 
@@ -71,11 +72,13 @@ def test_the_command_that_resumes_starts_the_same_job_without_its_faults(started
     hint = str(first.started_by.resuming("runs/a b/step-00000008", "old"))
     words = shlex.split(hint)
     again = started(*words[words.index("run") :])
-    assert (again.workers, again.command) == ((3,), ("my train.py", "--note", "it's $HOME"))
+    assert again.workers == (3,)
+    assert again.command == ("my train.py", "--note", "it's $HOME")
     assert again.run_id.split("-", 2)[2].startswith("a-b")
     assert "ELASWAVE_FAULTS" not in again.environment
     config = with_launcher_settings(load(None, ["--checkpoint.resume=auto"]), again.environment)
-    assert (config.checkpoint.resume, config.training.numerics) == ("runs/a b/step-00000008", "fast")
+    assert config.checkpoint.resume == "runs/a b/step-00000008"
+    assert config.training.numerics == "fast"
     assert with_launcher_settings(config, again.environment, training=1).checkpoint.resume == ""
 
 

@@ -139,7 +139,8 @@ def test_a_mistake_is_one_line(words: str, told: str, capsys: pytest.CaptureFixt
     assert status_of(words) == 2
     captured = capsys.readouterr()
     assert told in captured.err
-    assert (captured.out, len(captured.err.splitlines())) == ("", 1)
+    assert captured.out == ""
+    assert len(captured.err.splitlines()) == 1
     assert not Path("runs").exists()
 
 
@@ -152,7 +153,8 @@ def test_settings_may_come_first():
     parser = Parser("launch", "", settings=True)
     parser.add_argument("config")
     arguments, settings = parser.parse_with_settings(["--training.steps", "3", "my.toml"])
-    assert (arguments.config, settings) == ("my.toml", ["--training.steps", "3"])
+    assert arguments.config == "my.toml"
+    assert settings == ["--training.steps", "3"]
 
 
 OWN = """

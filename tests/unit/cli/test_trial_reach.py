@@ -137,7 +137,8 @@ def test_a_job_that_goes_on_has_not_always_survived(workers, changes, told, is_p
     healthy = run_of(saves=[18], a=(1, 30), b=(1, 30))
     row = main_worker_row(healthy, replace(run_of(**workers), **changes), kill_of_main(healthy))
     assert told in row.remark
-    assert (row.is_problem, row.is_compared) == (is_problem, "no replacement" not in told)
+    assert row.is_problem == is_problem
+    assert row.is_compared == ("no replacement" not in told)
 
 
 def test_the_last_row_names_what_was_not_tried():

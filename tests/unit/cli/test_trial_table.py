@@ -91,7 +91,8 @@ def test_draws_that_only_a_second_run_shows_excuse_as_much_as_others():
 )
 def test_the_number_of_updates_must_be_equal(stock, ours, shown, is_problem):
     row = table(replace(DRAWING, **stock), **ours)["number of updates"]
-    assert ((row.stock, row.ours), row.is_problem) == (shown, is_problem)
+    assert (row.stock, row.ours) == shown
+    assert row.is_problem == is_problem
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,8 @@ def test_run_report_and_check_fail_for_it(has_come, is_found, text, torchrun, tm
     Path("train.py").write_text("import elaswave")
     Path("faults.toml").write_text(scenario_toml([WRONG]))
     status = main(["run", "--workers", "3", "--faults", "faults.toml", "train.py"])
-    assert (status, (text or "finished") in capsys.readouterr().err) == (int(bool(text)), True)
+    assert status == int(bool(text))
+    assert (text or "finished") in capsys.readouterr().err
     if text:
         assert main(["report", "--json"]) == 1
         assert text in " ".join(json.loads(capsys.readouterr().out)["failures"])

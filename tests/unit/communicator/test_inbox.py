@@ -138,7 +138,8 @@ def test_only_what_was_offered_can_have_been_read(link: Link) -> None:
     assert link.offers == 1
     link.loans[64] = np.zeros(1, np.uint8)
     inbox.on_frame(link, frame(FrameKind.TAKEN, 5, place=64), None)
-    assert (link.offers, link.loans) == (1, {})
+    assert link.offers == 1
+    assert link.loans == {}
     inbox.on_frame(link, frame(FrameKind.TAKEN, 5), None)
     with pytest.raises(ProtocolError, match="confirmed an offer that was not made"):
         inbox.on_frame(link, frame(FrameKind.TAKEN, 5), None)

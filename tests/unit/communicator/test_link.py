@@ -147,7 +147,8 @@ def test_without_the_secret_no_frame_is_parsed() -> None:
     try:
         pair.until(lambda: all(link.is_closed for link in pair.links))
         for owner in pair.owners:
-            assert (owner.up, owner.frames) == (False, [])
+            assert owner.up is False
+            assert owner.frames == []
             assert "does not know the job's secret" in owner.broken[0]
     finally:
         pair.close()

@@ -88,4 +88,5 @@ def test_before_the_first_task_has_ended_nothing_pulls():
     ewc, parameter = EWC(3.0), nn.Parameter(torch.ones(2))
     parameter.grad = torch.ones(2)
     ewc.pull({"a": parameter})
-    assert (float(ewc.penalty({"a": parameter})), parameter.grad.tolist()) == (0.0, [1.0, 1.0])
+    assert float(ewc.penalty({"a": parameter})) == 0.0
+    assert parameter.grad.tolist() == [1.0, 1.0]

@@ -60,7 +60,8 @@ def test_the_ready_configs_have_the_images_and_settings_of_the_bench(kind):
     torch.testing.assert_close(images, expected_images.long())
     torch.testing.assert_close(digits[:, 0], expected_digits)
     setting = benchmark.methods[gem_protocol.CLASSP]
-    assert (config.optimizer.lr, config.optimizer.options) == (setting.lr, {"eps": setting.eps})
+    assert config.optimizer.lr == setting.lr
+    assert config.optimizer.options == {"eps": setting.eps}
 
 
 @pytest.mark.parametrize(("key", "value"), [("model.sequence_length", 64), ("model.vocabulary", 17)])

@@ -26,7 +26,8 @@ def test_live_members_that_cannot_reach_each_other_reconnect():
     after = world.view(b)
     assert took_s < world.timeouts.suspicion_s
     assert after.worker_ids() == before.worker_ids()
-    assert (after.relinks, after.reason) == (1, "connections to rank 2 broke")
+    assert after.relinks == 1
+    assert after.reason == "connections to rank 2 broke"
     course = WorkerViews(current=before, entered_epoch=before.epoch, is_recovered=True)
     assert course.note_received(after) == after.epoch, "everybody enters it at once"
 

@@ -239,7 +239,10 @@ def test_each_new_primary_has_epochs_of_its_own_and_the_next_term(name, other):
     (published,) = primary.views
     assert published.epoch == 5 + EPOCH_LEAP * (1 + entry(name).index)
     told = sent(actions, msg.Roster)[other]
-    assert (published.term, told.term, told.claims, told.primary) == (4, 4, 2, name)
+    assert published.term == 4
+    assert told.term == 4
+    assert told.claims == 2
+    assert told.primary == name
 
 
 @pytest.mark.parametrize(("view_term", "roster_term"), [(3, 6), (6, 3)])
@@ -273,7 +276,8 @@ def test_a_fresh_primary_adopts_the_job_of_the_first_member_that_comes():
     primary.reconnects("a", view(5, "abc"), roster=roster("ab", lineage="older"))
     assert primary.runs(TIMEOUTS.takeover_s - TICK_S) == []
     told = sent(primary.runs(TICK_S), msg.Roster)["b"]
-    assert (told.lineage, told.claims) == ("older", 3)
+    assert told.lineage == "older"
+    assert told.claims == 3
     assert primary.views[0].worker_ids() == ("wa", "wb")
 
 
@@ -289,7 +293,9 @@ def test_a_new_primary_of_a_paused_job_gives_up_in_time():
 
 def test_a_node_of_another_job_of_the_same_name_is_refused():
     refusal, drop = formed().connects("d", roster=roster("d", lineage="other"))
-    assert (refusal.node_id, refusal.message.turn, drop) == ("d", msg.Turn.REFUSED, Drop("d"))
+    assert refusal.node_id == "d"
+    assert refusal.message.turn == msg.Turn.REFUSED
+    assert drop == Drop("d")
     assert "node d belongs to another job" in refusal.message.reason
 
 
@@ -440,7 +446,8 @@ def test_a_job_keeps_its_workers_while_it_waits_for_the_disk_of_its_witness(erro
     primary.beating -= {"c"}
     actions = primary.runs(TIMEOUTS.longest_pause_s)
     assert [str(error) in action.message for action in actions if isinstance(action, Warn)] == [True]
-    assert (len(primary.views), sent(actions, msg.Turned)) == (1, {})
+    assert len(primary.views) == 1
+    assert sent(actions, msg.Turned) == {}
     assert primary.coordinator.next_deadline() > primary.now
     primary.storage_error = None if recovers else error
     turned = sent(primary.runs(2 * TIMEOUTS.suspicion_s), msg.Turned)
@@ -474,14 +481,16 @@ def test_a_new_primary_takes_the_witness_from_nodes_that_only_the_old_one_knew()
     primary = Primary("b", view=view(1, "ab"), roster=roster("ab", witness_decides=True))
     primary.gets(Coordinator.gone, "a")
     primary.reconnects("b", view(1, "ab"))
-    assert (len(primary.views), primary.witnesses) == (1, ["job-1"])
+    assert len(primary.views) == 1
+    assert primary.witnesses == ["job-1"]
 
 
 def test_a_node_without_the_witness_ends_its_rule_for_good():
     primary = resuming(*"ab")
     assert sent(primary.connects("c"), msg.Roster)["b"].witness_decides
     told = sent(primary.hears("c", report("wc", lacks_witness=True)), msg.Roster)["b"]
-    assert (told.witness_decides, told.claims) == (False, 1)
+    assert told.witness_decides is False
+    assert told.claims == 1
     assert not sent(primary.gets(Coordinator.gone, "c"), msg.Roster)["b"].witness_decides
 
 

@@ -284,7 +284,9 @@ def test_a_start_lacks_processes_if_a_node_is_missing_or_starts_too_few(coming, 
 @pytest.mark.parametrize(("min_workers", "paused"), [(2, False), (3, True)])
 def test_a_view_is_paused_below_the_least_number_of_workers_and_has_the_primarys_term(old, min_workers, paused):
     new, _ = next_view(0, state(old, node("a", ["x", "y"]), min_workers=min_workers, term=3))
-    assert (new.paused, new.term, new.epoch) == (paused, 3, 6)
+    assert new.paused == paused
+    assert new.term == 3
+    assert new.epoch == 6
 
 
 def test_a_view_names_each_change_with_its_cause_and_has_the_newest_addresses():

@@ -134,7 +134,8 @@ def test_a_change_is_reported_once_and_only_to_a_primary():
     assert node.gets(NodeCore.advance) == []
     assert node.hears(msg.NodeWelcome(index=1, started="then")) == [ToPrimary(node.core.workers.report())]
     assert node.gets(NodeCore.advance) == []
-    assert (node.core.index, node.core.started) == (1, "then")
+    assert node.core.index == 1
+    assert node.core.started == "then"
 
 
 def test_heartbeats_keep_their_interval_and_tell_the_newest_view():
@@ -311,7 +312,8 @@ def test_a_new_primary_continues_from_its_newest_view():
     node.core.failover.gone.add("c")
     actions = node.hears(msg.Bye()) + node.runs(TICK_S)
     (published,) = of_kind(actions, Published)
-    assert (published.follows, published.view.worker_ids()) == (5, ("wb",))
+    assert published.follows == 5
+    assert published.view.worker_ids() == ("wb",)
 
 
 def test_a_node_that_is_not_the_primary_names_it_once_per_connection():
@@ -325,7 +327,9 @@ def test_a_node_that_is_not_the_primary_names_it_once_per_connection():
 
 def test_a_node_of_another_version_is_told_so_and_disconnected():
     refusal, closing = primary().hears_peer(1, hello("b", version=msg.VERSION + 1))
-    assert (refusal.peer, refusal.message.turn, closing) == (1, msg.Turn.REFUSED, ClosePeer(1))
+    assert refusal.peer == 1
+    assert refusal.message.turn == msg.Turn.REFUSED
+    assert closing == ClosePeer(1)
     assert f"node b has version {msg.VERSION + 1}" in refusal.message.reason
 
 

@@ -118,7 +118,8 @@ def test_a_death_is_reported_until_a_view_knows_of_it(node: Node) -> None:
     node.workers.death_sign(node.now, "a", Evidence.EXIT)
     assert node.done(Death) == ["a"]
     report = node.workers.report()
-    assert (report.fates, report.evidence) == ({"a": Fate.LOST}, {"a": str(Evidence.EXIT)})
+    assert report.fates == {"a": Fate.LOST}
+    assert report.evidence == {"a": str(Evidence.EXIT)}
     assert not node.workers.has_left
     node.view("b")
     assert node.workers.report().fates == node.workers.report().evidence == {}
@@ -303,7 +304,8 @@ def test_a_node_that_is_itself_the_member_stays_one_through_new_addresses():
     node.workers.announce(later)
     assert node.workers.report().workers == (replace(later, member=True),)
     node.workers.withdraw(Fate.FINISHED)
-    assert (node.workers.report().workers, node.workers.report().fates) == ((), {"n": Fate.FINISHED})
+    assert node.workers.report().workers == ()
+    assert node.workers.report().fates == {"n": Fate.FINISHED}
 
 
 def test_a_node_that_announces_another_member_begins_as_a_newcomer():

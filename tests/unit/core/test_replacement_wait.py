@@ -56,7 +56,8 @@ def test_a_replacement_that_joins_a_wait_as_the_first_worker_does_not_begin_it_a
     newcomer = Survivor(monkeypatch, rank=0)
     newcomer.other["waited_s"] = 2.0
     newcomer.wait.review("why")
-    assert (newcomer.events, newcomer.lines) == ([], [])
+    assert newcomer.events == []
+    assert newcomer.lines == []
 
 
 def test_a_wait_is_in_vain_once_nobody_knows_of_a_replacement(monkeypatch):

@@ -125,7 +125,9 @@ def test_after_a_recovery_only_later_views_count_and_a_planned_leave_waits_for_t
     course.note_received(view(2, "ab"))
     course.enter(view(2, "ab"))
     course.note_recovered()
-    assert (course.newer, course.agreed_next, course.newest_epoch) == ([], None, 2)
+    assert course.newer == []
+    assert course.agreed_next is None
+    assert course.newest_epoch == 2
     left = view(3, "a", departed="b")
     assert course.note_received(left) is None
     assert (course.at_boundary(2), course.at_boundary(3)) == (None, left)

@@ -30,7 +30,8 @@ def calls_per_event(folder: Path, steps: int) -> float:
     write_run(folder, with_ballots(run), CONFIG)
     profile = cProfile.Profile()
     ledger, *_ = profile.runcall(checker.check, folder, over=False)
-    assert (ledger.looked_at, ledger.violations) == (f"{steps} steps", ())
+    assert ledger.looked_at == f"{steps} steps"
+    assert ledger.violations == ()
     return pstats.Stats(profile).total_calls / len(run.events)
 
 

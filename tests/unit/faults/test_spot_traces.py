@@ -86,7 +86,9 @@ def test_steps_that_are_repeated_count_as_lost_work():
     ledger.observe({"kind": "went_back"})
     for step in (2, 3):
         commit("c", step, 5, 20 + 3 * step)
-    assert (ledger.lost_steps, ledger.lost_s, ledger.kept(3)) == (2, 4 + 3, [2, 1, 3])
+    assert ledger.lost_steps == 2
+    assert ledger.lost_s == 4 + 3
+    assert ledger.kept(3) == [2, 1, 3]
 
 
 def simulated(folder, counts, *words):
@@ -99,7 +101,8 @@ def simulated(folder, counts, *words):
 def test_the_simulator_loses_work_only_without_a_notice(tmp_path):
     counts = [0, 8, 8, 1, 1, 8, 0, 4]
     sudden, announced = simulated(tmp_path, counts), simulated(tmp_path, counts, "--notice")
-    assert (sudden["elaswave"]["fallbacks"], announced["elaswave"]["fallbacks"]) == (2, 1)
+    assert sudden["elaswave"]["fallbacks"] == 2
+    assert announced["elaswave"]["fallbacks"] == 1
     assert all(row["again"] == 0 for row in announced.values())
     assert sudden["elaswave"]["again"] > 0
     assert sudden["fixed size"]["again"] > 0

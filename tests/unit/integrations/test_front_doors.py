@@ -572,7 +572,8 @@ def test_a_worker_takes_its_device_also_if_another_package_has_looked_for_device
     monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
     monkeypatch.setattr(torch._C, "_cuda_getDeviceCount", lambda: seen, raising=False)
     launched.hide_launcher()
-    assert (launched.device_index, os.environ["CUDA_VISIBLE_DEVICES"]) == (index, "2")
+    assert launched.device_index == index
+    assert os.environ["CUDA_VISIBLE_DEVICES"] == "2"
     monkeypatch.setattr("elaswave.integrations.training_arguments._choose_device", lambda args: torch.device("cuda:0"))
     arguments = type("Arguments", (), {"_n_gpu": seen})()
     assert Lazy("elaswave.integrations.training_arguments").choose_device(arguments) == torch.device("cuda", index or 0)

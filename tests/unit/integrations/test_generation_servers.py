@@ -308,7 +308,8 @@ def test_of_workers_that_need_a_server_one_sends_and_the_first_sender_connects_a
     assert only.count("/update_weights") == 2
     main.learn()
     main.ask()
-    assert (only.count("/start_weight_update"), only.count("/init_weight_transfer_engine")) == (3, 3)
+    assert only.count("/start_weight_update") == 3
+    assert only.count("/init_weight_transfer_engine") == 3
 
 
 def test_the_lock_of_a_frozen_worker_is_passed(only, tmp_path, monkeypatch):

@@ -70,11 +70,14 @@ def test_a_loader_is_accelerates_and_leaves_the_order_to_the_job(is_seedable, ac
     before = torch.get_rng_state()
     loader = copy.copy(accelerator.prepare(given))
     assert torch.equal(before, torch.get_rng_state())
-    assert (given.batch_sampler.sampler, given.sampler.generator) == (given.sampler, None)
+    assert given.batch_sampler.sampler == given.sampler
+    assert given.sampler.generator is None
     assert isinstance(loader, DataLoader)
     assert isinstance(loader, accelerate.data_loader.DataLoaderShard)
     rest = accelerate.skip_first_batches(accelerator.skip_first_batches(loader, 1), 2)
-    assert (len(rest), len(rest.base_dataloader), rest.total_batch_size) == (1, 1, 4)
+    assert len(rest) == 1
+    assert len(rest.base_dataloader) == 1
+    assert rest.total_batch_size == 4
     assert type(copy.deepcopy(loader)) is accelerate.data_loader.DataLoaderShard
     loader.base_dataloader.collate_fn = list
     with pytest.raises(NotElastic, match="collate_fn"):
@@ -92,7 +95,8 @@ def test_split_batches_are_those_of_accelerate_without_repeated_samples(count, d
         parts = elastic.split_batches.in_parts(loader, 3, is_dispatched=is_dispatched)
         if is_dispatched and count == 15 and not drop_last:  # it cuts the last batch evenly
             wanted[-2:] = [12], [13], [14]
-        assert ([part.tolist() for part in parts], len(parts)) == (wanted, len(wanted))
+        assert [part.tolist() for part in parts] == wanted
+        assert len(parts) == len(wanted)
 
 
 def test_imitated_ranks_must_all_change_their_gradients_alike(accelerator):

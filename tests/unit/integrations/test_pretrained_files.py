@@ -67,7 +67,8 @@ def test_cast_and_fused_weights_are_those_of_a_plain_load(pretrained, tmp_path: 
     pretrained.warn_if_held_whole(tied)
     assert "elaswave" not in capsys.readouterr().err
     torch.testing.assert_close(with_new_head.state_dict(), plain.state_dict(), rtol=0, atol=0)
-    assert (unmapped(with_new_head), unmapped(tied)) == (["score.weight"], [])
+    assert unmapped(with_new_head) == ["score.weight"]
+    assert unmapped(tied) == []
     assert tied.lm_head.weight is tied.model.embed_tokens.weight
 
     norms = [module.weight for name, module in tied.named_modules() if name.endswith("norm")]

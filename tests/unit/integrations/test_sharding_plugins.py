@@ -57,16 +57,24 @@ def test_the_options_of_plugins_are_carried_out():
     )
     sharding = plugins.take_plugins(arguments := {"fsdp_plugin": plugin, "cpu": True}).sharding
     assert arguments == {"cpu": True}
-    assert (sharding.origin, sharding.reshard_after_forward, sharding.offload) == ("FSDP1", False, True)
-    assert (sharding.wrapping.name, sharding.min_parameters, sharding.sharded_checkpoints) == ("BY_SIZE", 7, False)
+    assert sharding.origin == "FSDP1"
+    assert sharding.reshard_after_forward is False
+    assert sharding.offload is True
+    assert sharding.wrapping.name == "BY_SIZE"
+    assert sharding.min_parameters == 7
+    assert sharding.sharded_checkpoints is False
 
     plugin = accelerate.FullyShardedDataParallelPlugin(fsdp_version=2, mixed_precision_policy="bf16")
     sharding = plugins.take_plugins({"fsdp_plugin": plugin}).sharding
-    assert (sharding.bf16, sharding.offload, sharding.sharded_checkpoints) == (True, False, True)
+    assert sharding.bf16 is True
+    assert sharding.offload is False
+    assert sharding.sharded_checkpoints is True
 
     plugin = accelerate.DeepSpeedPlugin(zero_stage=2, gradient_accumulation_steps=4, offload_optimizer_device="cpu")
     sharding = plugins.take_plugins({"deepspeed_plugin": plugin}).sharding
-    assert (sharding.origin, sharding.zero.accumulation_steps, sharding.offload) == ("DeepSpeed ZeRO-2", 4, True)
+    assert sharding.origin == "DeepSpeed ZeRO-2"
+    assert sharding.zero.accumulation_steps == 4
+    assert sharding.offload is True
     assert sharding.clip_norm == 1.0
 
 
@@ -75,7 +83,9 @@ def test_the_options_of_strategies_are_carried_out():
         precision = fsdp.MixedPrecision(torch.bfloat16)
         strategy = kinds.FSDPStrategy(sharding_strategy="HYBRID_SHARD", device_mesh=(2, 4), mixed_precision=precision)
         sharding = strategies.read_strategy(strategy, None).sharding
-        assert (sharding.shard_size, sharding.bf16, sharding.offload) == (4, True, False)
+        assert sharding.shard_size == 4
+        assert sharding.bf16 is True
+        assert sharding.offload is False
     assert strategies.read_strategy("fsdp_cpu_offload", "bf16-mixed").sharding.offload
 
 

@@ -117,7 +117,9 @@ def test_variables_of_accelerate_fill_in_a_deepspeed_file(tmp_path):
     variables |= {"ACCELERATE_USE_DEEPSPEED": "true", "ACCELERATE_DEEPSPEED_ZERO3_INIT": "false"}
     for more in ({}, {"ACCELERATE_DEEPSPEED_CONFIG_FILE": str(path)}):
         sharding = read_variables(variables | more)
-        assert (sharding.origin, sharding.clip_norm, sharding.efficient_loading) == ("DeepSpeed ZeRO-3", 0.5, False)
+        assert sharding.origin == "DeepSpeed ZeRO-3"
+        assert sharding.clip_norm == 0.5
+        assert sharding.efficient_loading is False
 
 
 @pytest.mark.parametrize("warmup", [{"warmup_num_steps": 1}, {"warmup_num_steps": 5, "warmup_type": "linear"}, {}])
@@ -201,7 +203,9 @@ def test_training_arguments_hide_their_sharding_from_transformers_and_keep_it_in
     path = tmp_path / "zero.json"
     path.write_text(json.dumps(ZERO3 | {"gradient_clipping": 0.25, "train_batch_size": 32}))
     args = arguments.TrainingArguments(use_cpu=True, bf16=True, max_grad_norm=0.25, deepspeed=str(path))
-    assert (args.deepspeed, args.deepspeed_plugin, args.max_grad_norm) == (None, None, 0.25)
+    assert args.deepspeed is None
+    assert args.deepspeed_plugin is None
+    assert args.max_grad_norm == 0.25
     for copy in (dataclasses.replace(args, seed=1), pickle.loads(pickle.dumps(args))):
         assert request.take_sharding(copy) == dataclasses.replace(read_zero(json.loads(path.read_text())), bf16=True)
 

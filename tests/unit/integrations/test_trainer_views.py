@@ -38,7 +38,9 @@ def test_arguments_and_their_copies_say_that_fsdp_is_on():
     args = adapter.TrainingArguments(use_cpu=True, fsdp="shard_grad_op", fsdp_config={"fsdp_min_num_params": 5})
     for copy in (args, dataclasses.replace(args, seed=1), pickle.loads(pickle.dumps(args))):
         assert not adapter.take_sharding(copy).reshard_after_forward
-        assert (copy.fsdp, copy.fsdp_config["min_num_params"], copy.fsdp_config["xla"]) == (True, 5, False)
+        assert copy.fsdp is True
+        assert copy.fsdp_config["min_num_params"] == 5
+        assert copy.fsdp_config["xla"] is False
 
 
 @pytest.mark.parametrize("fsdp", [None, True])
@@ -66,7 +68,9 @@ def test_a_trainer_has_the_plugin_that_it_asks_for_and_not_an_earlier_one():
     plain_args = adapter.TrainingArguments(use_cpu=True)
     trainer = make(fsdp=True, fsdp_config={"reshard_after_forward": False})
     plugin = trainer.accelerator.state.fsdp_plugin
-    assert (trainer.is_fsdp_enabled, plugin.fsdp_version, plugin.reshard_after_forward) == (True, 2, False)
+    assert trainer.is_fsdp_enabled is True
+    assert plugin.fsdp_version == 2
+    assert plugin.reshard_after_forward is False
     assert not adapter.Trainer(Net(1, 1), plain_args).is_fsdp_enabled
 
 

@@ -52,7 +52,8 @@ def test_the_loop_that_trains_is_the_one_that_was_set_up(train, tmp_path, monkey
         assert not loop_of(job).engine.computes_alone
         train(job, str(tmp_path))
         assert loop_of(job).engine.computes_alone
-        assert (loop_of(job).status.kind.is_of_framework, loop_of(job).engine.on_stop) == (True, str)
+        assert loop_of(job).status.kind.is_of_framework is True
+        assert loop_of(job).engine.on_stop is str
 
 
 def test_the_first_epoch_of_accelerate_knows_how_many_workers_the_script_expects(monkeypatch):

@@ -19,7 +19,9 @@ def test_images_and_digits():
     pytest.importorskip("sklearn")
     data = build_dataset(config())
     images, classes = data.inputs_and_targets(torch.stack([data.sample(index) for index in range(len(data))]))
-    assert (images.shape, classes.shape, images.dtype) == ((1797, 64), (1797, 1), torch.int64)
+    assert images.shape == (1797, 64)
+    assert classes.shape == (1797, 1)
+    assert images.dtype == torch.int64
     assert (images.min(), images.max()) == (0, 240)
     assert classes.unique().tolist() == list(range(10))
     assert data.identity() == build_dataset(config()).identity()

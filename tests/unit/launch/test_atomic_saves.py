@@ -100,7 +100,8 @@ def test_an_error_leaves_the_old_file():
     torch.save("old", "last.pt")
     with pytest.raises(OSError, match="room for a second copy"):
         torch.save(FillsDisk(), "last.pt")
-    assert (os.listdir(), torch.load("last.pt")) == (["last.pt"], "old")
+    assert os.listdir() == ["last.pt"]
+    assert torch.load("last.pt") == "old"
 
 
 def test_a_file_system_that_cannot_rename_gets_a_copy(monkeypatch):
@@ -110,7 +111,8 @@ def test_a_file_system_that_cannot_rename_gets_a_copy(monkeypatch):
     monkeypatch.setattr(os, "replace", refuse)
     for content in ("old", "new"):
         torch.save(content, "last.pt")
-        assert (os.listdir(), torch.load("last.pt")) == (["last.pt"], content)
+        assert os.listdir() == ["last.pt"]
+        assert torch.load("last.pt") == content
 
 
 def save_and_die_at(operation: int, board: SharedProgress) -> None:

@@ -21,7 +21,8 @@ def environment(**more: str) -> dict[str, str]:
 def test_a_script_may_stand_between_agent_and_worker():
     command = ["bash", "-c", WRAPPER, "wrapper", sys.executable, "-c", LOOK]
     done = subprocess.run(command, env=environment(**{PARENT_PID: str(os.getpid())}), capture_output=True, timeout=60)
-    assert (done.returncode, done.stdout) == (0, b"True\n"), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout == b"True\n", done.stderr
 
 
 def test_a_process_without_a_launcher_outlives_the_shell_that_started_it():

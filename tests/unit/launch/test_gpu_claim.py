@@ -59,10 +59,13 @@ def test_a_script_may_choose_among_the_gpus_of_its_agent(visible, labels):
 def test_a_standby_sees_no_gpu_until_it_needs_one_and_its_predecessor_is_gone(driver):
     with subprocess.Popen([sys.executable, "-IS", "-c", "sum(range(10**6))"]) as predecessor:
         claim = standby(1, predecessor.pid)
-        assert (driver.seen, gpus.select(GPUS, os.environ[VISIBLE])) == (None, [])
+        assert driver.seen is None
+        assert gpus.select(GPUS, os.environ[VISIBLE]) == []
         claim.before_first_use()
         assert predecessor.poll() == 0
-    assert (driver.seen, os.environ[VISIBLE], claim.index) == (["GPU-b"], "1", 0)
+    assert driver.seen == ["GPU-b"]
+    assert os.environ[VISIBLE] == "1"
+    assert claim.index == 0
 
 
 def test_a_standby_keeps_off_the_gpu_of_a_process_that_stays(driver, monkeypatch):
@@ -84,10 +87,13 @@ def test_a_standby_with_a_virtual_local_rank_sees_only_the_gpu_of_the_rank_that_
     monkeypatch.setattr(gpu_gate, "install", lambda: True)
     monkeypatch.setattr(gpu_gate, "_wait_for_rank", lambda: claim.on_activated(0, 0))
     gpu_gate.install_with_torch()
-    assert (driver.seen, gpus.select(GPUS, os.environ[VISIBLE])) == (None, [])
+    assert driver.seen is None
+    assert gpus.select(GPUS, os.environ[VISIBLE]) == []
     claim.before_first_use()
     claim.make_exclusive(0, pytest.fail)  # as a framework does that is imported later
-    assert (driver.seen, os.environ[VISIBLE], claim.index_for(0)) == (["GPU-c"], "2", 0)
+    assert driver.seen == ["GPU-c"]
+    assert os.environ[VISIBLE] == "2"
+    assert claim.index_for(0) == 0
 
 
 def test_a_gpu_is_found_under_a_new_number_and_a_lost_one_is_not_replaced_by_another(driver):

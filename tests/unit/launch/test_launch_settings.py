@@ -49,7 +49,9 @@ def test_the_command_line_wins_over_the_environment():
         SPARES_VARIABLE: "2",
     }
     settings = elasticity_of({"timeout": 900, "suspicion_s": "5"}, environ)
-    assert (settings.suspicion_s, settings.heartbeat_s, settings.spares) == (5.0, 0.5, 2)
+    assert settings.suspicion_s == 5.0
+    assert settings.heartbeat_s == 0.5
+    assert settings.spares == 2
 
 
 def test_workers_get_what_their_agent_was_told():
@@ -88,7 +90,9 @@ def test_the_trainers_own_config_is_read_and_everything_else_wins_over_it(tmp_pa
     config.write_text("[elasticity]\nmin_workers = 2\nsuspicion_s = 4\nspares = 3\n")
     command = ["elaswave.train", "--config", str(config), "--elasticity.min_workers=3"]
     settings = elasticity_of({"suspicion_s": "5"}, {SPARES_VARIABLE: "0"}, command)
-    assert (settings.min_workers, settings.suspicion_s, settings.spares) == (3, 5.0, 0)
+    assert settings.min_workers == 3
+    assert settings.suspicion_s == 5.0
+    assert settings.spares == 0
     assert elasticity_of({}, {}, ["another.module", *command[1:]]).min_workers == 1
 
 

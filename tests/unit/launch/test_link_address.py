@@ -96,7 +96,9 @@ def test_loopback_is_refused_where_the_job_is_on_another_host(facts, words):
 def test_the_address_of_all_interfaces_is_not_announced_and_a_name_of_loopback_is_seen_through(monkeypatch):
     monkeypatch.setattr(link_address.tcp, "routed_address", lambda _: None)
     network = link_address.observe([("127.0.0.1", 1)], "0.0.0.0", "localhost", {GLOO: "a", NCCL: "b"}, has_nccl=True)
-    assert (network.bind, network.is_seed_here, network.variables) == ("", True, ((NCCL, "b"), (GLOO, "a")))
+    assert network.bind == ""
+    assert network.is_seed_here is True
+    assert network.variables == ((NCCL, "b"), (GLOO, "a"))
     assert network.local_addr in ("127.0.0.1", "::1")
 
 

@@ -45,7 +45,8 @@ sys.stdout.write(" ".join(asked))
 )
 def test_the_first_signal_asks_for_a_leave_and_the_second_ends(arguments: list[str], status: int, asked: str):
     done = subprocess.run([sys.executable, "-c", CODE, *arguments], capture_output=True, text=True, timeout=30)
-    assert (done.returncode, done.stdout) == (status, asked)
+    assert done.returncode == status
+    assert done.stdout == asked
 
 
 HELPERS = """
@@ -84,7 +85,8 @@ def test_processes_of_the_script_pass_over_signals_to_all_and_heed_their_own(met
     (tmp_path / "script.py").write_text(HELPERS)
     command = [sys.executable, str(tmp_path / "script.py"), method, str(int(number))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=200)
-    assert (done.stdout, done.stderr) == (f"{-signal.SIGTERM}\n", "")
+    assert done.stdout == f"{-signal.SIGTERM}\n"
+    assert done.stderr == ""
 
 
 OPEN_LOADER = """
@@ -100,7 +102,8 @@ next(batches)
 
 def test_a_script_that_ends_within_an_epoch_gets_no_error_from_its_loaders_processes():
     done = subprocess.run([sys.executable, "-c", OPEN_LOADER], capture_output=True, text=True, timeout=200)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0
+    assert done.stderr == ""
 
 
 def test_a_later_signal_insists():

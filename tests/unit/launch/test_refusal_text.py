@@ -44,7 +44,9 @@ def test_the_cause_stays_and_the_innermost_line_of_the_script_is_named():
 def test_a_refusal_keeps_its_class_and_both_texts_in_another_process():
     error = NotElastic("job.steps", "step 1", "is nested", "use job.share").or_for_frameworks("two loops are nested")
     copy = pickle.loads(pickle.dumps(error))
-    assert (type(copy), str(copy), without_own_api(copy)) == (NotElastic, str(error), "two loops are nested")
+    assert type(copy) is NotElastic
+    assert str(copy) == str(error)
+    assert without_own_api(copy) == "two loops are nested"
     assert (copy.reason, copy.remedy) == ("is nested", "use job.share")
     assert str(copy) == "job.steps = 'step 1': is nested; use job.share"
     assert isinstance(copy, ConfigError)

@@ -34,7 +34,9 @@ def verdicts_on(ends: list[WorkerEnd]) -> list[RestartDecision]:
 
 def test_first_death_is_replaced_at_once():
     verdict = decide(death(), RestartHistory(), LIMIT)
-    assert (verdict.action, verdict.delay_s, verdict.history.restarts) == (Action.RESTART, 0.0, 1)
+    assert verdict.action == Action.RESTART
+    assert verdict.delay_s == 0.0
+    assert verdict.history.restarts == 1
 
 
 @pytest.mark.parametrize("end", [death(0), death(-9, finished=True), death(1, finished=True)])

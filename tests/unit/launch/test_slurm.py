@@ -106,7 +106,8 @@ def ended(tmp_path, monkeypatch):
 )
 def test_exit_status_and_requeueing(statuses, more, status, is_requeued, ended, tmp_path):
     allocation, told = ended(statuses, **more)
-    assert (allocation.end(), told) == (status, [REQUEUE] * is_requeued)
+    assert allocation.end() == status
+    assert told == [REQUEUE] * is_requeued
     assert allocation.has_ended
     stays = {".elaswave-7", ".elaswave-7.8"} if "joined_by" in more else {".elaswave-6"} if "JOIN" in more else set()
     assert {path.name for path in tmp_path.glob(".*")} == stays

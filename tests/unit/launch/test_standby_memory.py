@@ -95,7 +95,8 @@ def score_of(standby) -> int:
 def test_without_room_it_is_said_once_and_a_standby_comes_when_there_is(node: Node):
     node.free_gib = 3.5
     node.poll()
-    assert (node.standbys, node.warnings) == ([], []), "the workers are not measured yet"
+    assert node.standbys == [], "the workers are not measured yet"
+    assert node.warnings == [], "the workers are not measured yet"
     node.worker.has_trained = True
     node.poll()
     (warning,) = node.warnings
@@ -113,7 +114,8 @@ def test_an_early_standby_gives_way_and_a_later_one_does_so_for_good(node: Node)
     wait_until(lambda: node.standbys[0].poll() is not None)
     node.free_gib = 12
     node.poll()
-    assert (len(node.standbys), node.warnings) == (1, [])
+    assert len(node.standbys) == 1
+    assert node.warnings == []
     node.worker.has_trained = True
     node.poll()
     node.free_gib = 0.5

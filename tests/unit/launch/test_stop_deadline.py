@@ -47,9 +47,11 @@ def test_the_first_save_of_a_job_moves_a_deadline_that_runs_already(tmp_path):
     saving, hanging = (StopDeadline(settings, folder, clock=clock) for folder in (tmp_path, tmp_path / "other"))
     clock.now = 19.0
     StopEstimate(settings, tmp_path).begin_saving()
-    assert (saving.passed(), hanging.passed()) == (False, False)
+    assert saving.passed() is False
+    assert hanging.passed() is False
     clock.now = 21.0
-    assert (saving.left_s(), hanging.passed()) == (300, True)
+    assert saving.left_s() == 300
+    assert hanging.passed() is True
     clock.now = 321.0
     assert saving.passed()
 
@@ -66,6 +68,7 @@ def test_a_save_gets_its_time_from_all_launchers_without_the_run_folder(tmp_path
         estimate.begin_saving()
         monkeypatch.setenv(mailbox.VARIABLE, of_agent.variables[mailbox.VARIABLE])
         clock.now = 21.0
-        assert (estimate.timeout_s, in_agent.left_s()) == (321, 300)
+        assert estimate.timeout_s == 321
+        assert in_agent.left_s() == 300
         clock.now = 31.0
         assert in_command.left_s() == 300

@@ -87,7 +87,8 @@ def test_several_nodes_need_a_known_port(torchrun, line, flag):
 def test_variables_count_as_flags(torchrun):
     variables = {"PET_MASTER_ADDR": "a", "PET_MASTER_PORT": "7", "PET_NODE_RANK": "1", "PET_NNODES": "2"}
     chosen = torchrun("train.py", PET_RDZV_BACKEND="elaswave", **variables)
-    assert (seeds(chosen), chosen[2].node_rank) == ([("a", 7)], 1)
+    assert seeds(chosen) == [("a", 7)]
+    assert chosen[2].node_rank == 1
 
 
 @pytest.mark.filterwarnings("ignore:.*found in sys.modules")
@@ -115,7 +116,9 @@ def test_a_program_that_calls_elastic_launch_has_no_flags(torchrun):
 )
 def test_standalone_keeps_our_backend_and_the_name_of_the_job(torchrun, line, variables, name):
     backend, params, _ = torchrun(line, **variables)
-    assert (backend, params.backend, params.run_id) == ("elaswave", "elaswave", name)
+    assert backend == "elaswave"
+    assert params.backend == "elaswave"
+    assert params.run_id == name
 
 
 @pytest.mark.parametrize(

@@ -172,7 +172,9 @@ def test_scratch_files_are_read_back_until_the_process_takes_part():
     def work():
         for path in ("out/file", "out/scratch"):
             Path(path).write_text("own")
-            assert (Path(path).read_text(), pa.memory_map(path).read(), os.path.getsize(path)) == ("own", b"own", 3)
+            assert Path(path).read_text() == "own"
+            assert pa.memory_map(path).read() == b"own"
+            assert os.path.getsize(path) == 3
             assert subprocess.check_output(["cat", path]) == b"own"
         os.remove("out/scratch")
         with pytest.raises(FileNotFoundError):

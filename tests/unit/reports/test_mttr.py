@@ -31,7 +31,8 @@ def test_phases_of_the_slowest_survivor_add_up_to_mttr():
     assert one.phases_s["restore"] == pytest.approx(PHASES_S["restore"] + 0.010, abs=1e-6)
     assert one.redo_s == pytest.approx(STEP_S + 0.003, abs=1e-6)
     assert one.stall_s == pytest.approx(one.mttr_s - STEP_S)
-    assert (one.recomputed, one.bytes_moved) == (3, 3000)
+    assert one.recomputed == 3
+    assert one.bytes_moved == 3000
     assert one.cause == "kill"
     assert one.plan == "micro-batches shared by the rest"
 

@@ -83,7 +83,8 @@ def test_report_json_has_the_keys_that_others_rely_on(faulty):
     assert values["ok"] is True
     steps = values["steps"]
     assert (steps["number"], steps["samples"], steps["duplicate_samples"], steps["missing_samples"]) == (20, 320, 0, 0)
-    assert (values["digest"]["reference"], values["digest"]["first_mismatch_step"]) == ("equal", None)
+    assert values["digest"]["reference"] == "equal"
+    assert values["digest"]["first_mismatch_step"] is None
     assert values["digest"]["final"] == steps["digests"][-1]
     assert {"rank", "worker_id", "pid", "joined_step", "left_step", "reason"} <= values["members"][0].keys()
     (first, _) = values["recoveries"]

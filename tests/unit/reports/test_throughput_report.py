@@ -201,7 +201,9 @@ def test_of_many_periods_the_terminal_shows_the_first_and_the_newest(job):
         job.enter(shares)
     text = period_table(report_of(job.events).throughput, "tokens", 200)
     steps = [line.split()[0] for line in text.splitlines()[2:-1]]
-    assert (len(steps), steps[0], steps[-1]) == (TERMINAL_ROWS_MAX, "1-2", "79-80")
+    assert len(steps) == TERMINAL_ROWS_MAX
+    assert steps[0] == "1-2"
+    assert steps[-1] == "79-80"
     assert "of 40 periods" in text
 
 

@@ -63,7 +63,8 @@ def test_three_steps_and_the_plan_are_drawn(report: RunReport) -> None:
     assert "step 8, the interrupted step" in hit
     assert (drawn(hit)["t-bubble"], drawn(hit)["t-recovery"], drawn(hit)["cross"]) == (4, 21, 1)
     assert "step 9, the first whole step after it" in after
-    assert (drawn(after)["t-bubble"], "cross" in drawn(after)) == (3, False)
+    assert drawn(after)["t-bubble"] == 3
+    assert "cross" not in drawn(after)
     assert drawn(plan) == {"p-before": 4, "p-stage0": 1, "p-stage1": 2, "cross": 1}
     assert "8 micro-batches, 1040 MHz" in plan
     assert "rank 2, lost" in plan

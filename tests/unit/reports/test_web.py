@@ -42,7 +42,10 @@ def page(tmp_path) -> Iterator[str]:
 
 def test_numbers_and_metrics_tell_the_same(page):
     status = json.loads(get(f"{page}/status.json"))
-    assert (status["step"], status["total_steps"], status["finished"], len(status["ranks"])) == (20, 20, True, 4)
+    assert status["step"] == 20
+    assert status["total_steps"] == 20
+    assert status["finished"] is True
+    assert len(status["ranks"]) == 4
     metrics = {
         sample.name: sample.value
         for family in text_string_to_metric_families(get(f"{page}/metrics"))

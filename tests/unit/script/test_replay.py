@@ -83,7 +83,8 @@ def test_no_call_that_holds_the_interpreter_lock_encodes_more_than_one_event(mon
     writer.write(events)
     reader = Journal()
     reader.extend(0, writer.excerpt(0, 1))
-    assert (encoded, read_all(reader, skips=False)) == (events, [events])
+    assert encoded == events
+    assert read_all(reader, skips=False) == [events]
 
 
 def test_skipped_lines_are_not_unpacked_and_go_first_when_the_journal_is_full(monkeypatch):

@@ -78,7 +78,8 @@ def test_newcomers_are_expected_to_need_the_activations_of_the_members(monkeypat
 
 def test_only_the_first_new_worker_of_a_node_tells(monkeypatch):
     joiner = Joiner(monkeypatch, 1, 100, local_rank=1)
-    assert (joiner.await_room(), joiner.lines) == (1, [])
+    assert joiner.await_room() == 1
+    assert joiner.lines == []
 
 
 def test_a_join_that_never_fits_is_refused(monkeypatch):

@@ -97,7 +97,8 @@ def test_what_has_not_arrived_is_not_waited_for_between_operations(thread, log):
     for last in ("send shards", "keep shards"):
         go_on_until(moving, log, last)
     assert sorted(log) == sorted(BEGUN)
-    assert (moving.digest, moving.state) == (0, MigrationState.IN_FLIGHT)
+    assert moving.digest == 0
+    assert moving.state == MigrationState.IN_FLIGHT
     shards.is_ready = True
     go_on_until(moving, log, "copy state")
     assert log[-3:] == TAKEN
@@ -164,7 +165,8 @@ def test_after_a_loss_nothing_has_arrived(thread, log):
         moving.await_shard()
     moving.abandon()
     assert not set(log) & set(TAKEN)
-    assert (moving.digest, moving.state) == (0, MigrationState.IN_FLIGHT)
+    assert moving.digest == 0
+    assert moving.state == MigrationState.IN_FLIGHT
 
 
 def test_sums_of_others_are_taken_once_and_only_when_there_are_any(thread, log):

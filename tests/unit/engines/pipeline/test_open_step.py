@@ -57,4 +57,5 @@ def test_before_the_first_plan_nothing_is_begun():
     step = OpenStep(SystemClock())
     step.is_computing = True
     step.interrupt(["w0"])
-    assert (step.computed_passes, step.micro_batches) == (set(), ())
+    assert step.computed_passes == set()
+    assert step.micro_batches == ()

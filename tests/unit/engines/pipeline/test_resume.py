@@ -73,8 +73,10 @@ def layout(*, whole: bool) -> Any:
 def test_everybody_goes_on_from_what_was_restored():
     job = job_of(3, layout(whole=True))
     restored = resume(job, 2)
-    assert (job.step, job.bound) == (2, [2])
-    assert (job.state.shards, job.state.migration) == (restored.shards, restored.migration)
+    assert job.step == 2
+    assert job.bound == [2]
+    assert job.state.shards == restored.shards
+    assert job.state.migration == restored.migration
     assert job.tasks_set == [("some",)]
     assert not job.open_step.is_computing
 
@@ -102,7 +104,8 @@ def test_the_layout_that_the_state_comes_from_is_kept():
 @pytest.mark.parametrize("discards_sums", [False, True])
 def test_sums_are_kept_into_the_next_attempt_unless_they_do_not_count(discards_sums: bool):
     job = job_of(2, layout(whole=True))
-    assert (job.sums.begin.call_count, job.measured) == (1, [True]), "the attempt that the fault has ended"
+    assert job.sums.begin.call_count == 1, "the attempt that the fault has ended"
+    assert job.measured == [True], "the attempt that the fault has ended"
     resume(job, 2, discards_sums=discards_sums)
     job.open_step.begin(job.stage)
     assert job.sums.begin.call_count == 1 + discards_sums

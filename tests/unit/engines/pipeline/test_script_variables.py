@@ -72,7 +72,8 @@ def test_a_run_that_has_stopped_early_decides_anew_and_trains_no_step(last, tmp_
     _, _, stopped = script(tmp_path, patience=last - 1)
     assert script(tmp_path, "--checkpoint.resume=auto", patience=last - 1) == ([last], last, stopped)
     steps, _, longer = script(tmp_path, "--checkpoint.resume=auto")
-    assert (steps, longer) == ([*range(last, 9)], script(tmp_path / "whole")[2]), "with more patience"
+    assert steps == [*range(last, 9)], "with more patience"
+    assert longer == script(tmp_path / "whole")[2], "with more patience"
 
 
 def test_a_body_that_has_failed_runs_again_in_the_resumed_run(tmp_path):

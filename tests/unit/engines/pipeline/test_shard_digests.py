@@ -52,6 +52,7 @@ def test_digests_of_a_step_are_those_of_both_versions(monkeypatch, shard: str, r
         optimizer.step(Update(version=version, rows=list(torch.randn(version, size))), (digests.before, digests.after))
         new = optimizer.state(version).tensors
         before, after = digests.results()
-        assert (before, after.state) == (old, digest(ranges, new))
+        assert before == old
+        assert after.state == digest(ranges, new)
         assert combine(after.units) == digest(ranges, {"master": new["master"].to(dtype)})
         assert after == digest_part(Part(ranges=ranges, tensors=new), UNITS, dtype)

@@ -60,7 +60,9 @@ def test_a_vote_verifies_a_layout_once():
     held, moving = entered(state)
     assert state.arrived_digest == ARRIVED
     state.check_vote(STEP, vote())
-    assert (held.is_verified, moving.state, held.digests[STEP]) == (True, MigrationState.VERIFIED, DIGESTS)
+    assert held.is_verified is True
+    assert moving.state == MigrationState.VERIFIED
+    assert held.digests[STEP] == DIGESTS
     assert state.arrived_digest == 0
     state.check_vote(STEP, vote((0, 0)))
 
@@ -70,7 +72,8 @@ def test_a_wrong_digest_leaves_a_layout_unverified():
     held, moving = entered(state)
     with pytest.raises(Damaged, match="new layout"):
         state.check_vote(STEP, vote((11, 13)))
-    assert (held.is_verified, moving.state) == (False, MigrationState.ARRIVED)
+    assert held.is_verified is False
+    assert moving.state == MigrationState.ARRIVED
 
 
 @pytest.mark.parametrize(

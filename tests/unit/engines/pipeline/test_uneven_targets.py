@@ -129,4 +129,5 @@ def test_squares_of_single_samples_are_of_the_mean_over_their_own_targets():
     assert pytest.approx(sum(squares) / BATCH) in seen
     sizes = [1 + index % 3 for index in range(BATCH)]
     mean = sum(size * (index % 5) ** 2 for index, size in enumerate(sizes)) / sum(sizes)
-    assert (steps[0]["loss"], steps[0]["tokens"]) == (pytest.approx(mean), sum(sizes))
+    assert steps[0]["loss"] == pytest.approx(mean)
+    assert steps[0]["tokens"] == sum(sizes)

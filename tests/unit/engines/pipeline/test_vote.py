@@ -142,12 +142,14 @@ def test_how_gradients_fit_is_added_up_beside_the_rest() -> None:
         counts = dict.fromkeys(losses, TargetCount(8, 8.0))
         total = total + ballot(losses, counts, contributions, (0,) * LIMBS, digests, 1, 2, fit=fit)
     vote = count(total, 1, 2, 3)
-    assert (vote.fit, vote.digests) == ((2, 6, 7), (1, 9))
+    assert vote.fit == (2, 6, 7)
+    assert vote.digests == (1, 9)
 
 
 def test_whole_numbers_are_losses_and_weights_too() -> None:
     vote = count(one({0: 1, 1: 2}, WHOLE, dict.fromkeys((0, 1), TargetCount(2, 2))), 2)
-    assert (vote.losses, vote.correction) == ((1.0, 2.0), TARGETS / 4)
+    assert vote.losses == (1.0, 2.0)
+    assert vote.correction == TARGETS / 4
 
 
 def vote_of(*parts: dict[str, Any], num_row_words: int = 0) -> Vote:

@@ -51,7 +51,8 @@ def test_a_contender_that_is_not_installed_is_left_out_and_named(bench, monkeypa
     asked = []
     result = bench("overhead", "--steps", "3", time_round_robin=partial(time_round_robin, asked=asked))
     ((names, *sizes),) = asked
-    assert (list(result["contenders"]), sizes) == (names, [2, 3, 15])
+    assert list(result["contenders"]) == names
+    assert sizes == [2, 3, 15]
     assert not any("deepspeed" in name for name in names)
     assert any(note.startswith("deepspeed ZeRO-1 was left out") for note in result["notes"])
     beside = {tuple(ratio.removesuffix(", step_ms").split(" / ")) for ratio in result["ratios"] if "step_ms" in ratio}

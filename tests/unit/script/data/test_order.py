@@ -53,7 +53,8 @@ class ByRank(Sampler):
 def test_a_sampler_sees_no_process_group(monkeypatch):
     monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
     reader = order.SamplerReader(DataLoader(range(24), 12, sampler=ByRank()), seed=0, epoch=0)
-    assert (reader.length, reader.read(100)) == (2, [[*range(12)], [*range(12, 24)]])
+    assert reader.length == 2
+    assert reader.read(100) == [[*range(12)], [*range(12, 24)]]
     assert torch.distributed.is_initialized()
 
 
@@ -151,7 +152,8 @@ def test_an_order_has_the_batches_of_its_sampler_also_when_stored(make, size, dr
 
 def test_an_order_of_an_earlier_release_is_read():
     stored = order.Order.from_stored([2, [2, 1], torch.tensor([5, 3, 9])])
-    assert (stored.epoch, [stored.get(number) for number in range(3)]) == (2, [[5, 3], [9], None])
+    assert stored.epoch == 2
+    assert [stored.get(number) for number in range(3)] == [[5, 3], [9], None]
 
 
 def test_a_release_that_shuffles_otherwise_is_followed(monkeypatch):

@@ -127,7 +127,8 @@ def test_a_batch_of_another_worker_counts_as_nothing():
     assert assignment.counts, "as does all that a script computes outside of a pass"
     assignment.begin(2)
     assignment.repeat(1)
-    assert (assignment.current, assignment.counts) == (1, False)
+    assert assignment.current == 1
+    assert assignment.counts is False
     assert compute(assignment) == [(0, True)]
     assignment.repeat(1)
     assignment.end()

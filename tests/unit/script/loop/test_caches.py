@@ -40,4 +40,6 @@ def test_other_attributes_are_the_scripts_own():
         net.train(net.other.calls == 1)
 
     train(net, [3, 9], after_batch)
-    assert (net.other.calls, net.result.item(), net.training) == (2, 2, False)
+    assert net.other.calls == 2
+    assert net.result.item() == 2
+    assert net.training is False

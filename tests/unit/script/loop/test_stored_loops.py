@@ -95,7 +95,9 @@ def test_values_of_numpy_come_back_as_they_were(tmp_path: Path):
     found: dict[str, Any] = {}
     train(f"--checkpoint.folder={tmp_path}", "--checkpoint.resume=auto", best=found)
     assert {name: type(one) for name, one in found.items()} == {name: type(one) for name, one in best.items()}
-    assert (found["step"], found["error"], found["losses"].tolist()) == (1, np.float32(0.1), [0.0, 1.0, 2.0])
+    assert found["step"] == 1
+    assert found["error"] == np.float32(0.1)
+    assert found["losses"].tolist() == [0.0, 1.0, 2.0]
 
 
 def test_a_value_that_cannot_be_stored_is_refused_in_the_first_step(tmp_path: Path):
@@ -140,7 +142,8 @@ def test_a_resumed_training_goes_on_in_the_same_runs_of_trackers(tmp_path: Path,
         monkeypatch.setenv("MLFLOW_RUN_ID", "")
         monkeypatch.delenv("MLFLOW_RUN_ID")
         train(f"--checkpoint.folder={tmp_path}", "--checkpoint.resume=auto")
-        assert (os.environ["WANDB_RUN_ID"], os.environ["MLFLOW_RUN_ID"]) == (expected, "m1")
+        assert os.environ["WANDB_RUN_ID"] == expected
+        assert os.environ["MLFLOW_RUN_ID"] == "m1"
 
 
 class Pair(nn.Module):
@@ -223,9 +226,15 @@ def test_a_checkpoint_without_a_journal_makes_the_objects_that_the_script_lacks(
     access = migrate.Access(objects.attributes_of, objects.set_attribute, objects.set_entries)
     stored = [[("script", ["there"], False, variables), *listing], []]
     assert not migrate.restore_variables(stored, {"script": script}, access)
-    assert (script.sums.tolist(), script.sums.dtype, script.counts.tolist()) == ([1, 1], torch.float64, [3, 3])
-    assert (script.last, script.last.maxlen, script.seen["a"], script.seen["b"]) == (deque([4, 5]), 2, 6, [])
-    assert (script.head(7), script.head.training) == (7, False)
+    assert script.sums.tolist() == [1, 1]
+    assert script.sums.dtype == torch.float64
+    assert script.counts.tolist() == [3, 3]
+    assert script.last == deque([4, 5])
+    assert script.last.maxlen == 2
+    assert script.seen["a"] == 6
+    assert script.seen["b"] == []
+    assert script.head(7) == 7
+    assert script.head.training is False
 
 
 @pytest.mark.parametrize(

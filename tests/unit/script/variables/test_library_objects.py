@@ -60,7 +60,8 @@ def test_a_plain_one_is_put_back(make):
         undo = Undo({"held": [meter]})
         meter.update(value)
         undo.put_back()
-        assert (described(meter, {}), undo.changed_library_objects()) == (before, [])
+        assert described(meter, {}) == before
+        assert undo.changed_library_objects() == []
         meter.update(value)
 
 
@@ -82,7 +83,8 @@ def test_another_one_is_not_touched_and_is_named_if_it_has_changed_and_is_no_par
     rank.send()
     named = ["changed.*"] * (name in UNCOPIED)
     assert Rank(changed=make(), read=make()).values.restore(rank.held, CPU) == [*rank.held.paths] == named
-    assert (undo.put_back(), undo.changed_library_objects()) == ([], ["changed"] * len(named))
+    assert undo.put_back() == []
+    assert undo.changed_library_objects() == ["changed"] * len(named)
     assert rank.values.compared_in_part() == []
     assert name in LEFT_ALONE or rank.values.library_objects_compared_in_part() == ["read"]
     del rank.script.changed
@@ -102,7 +104,8 @@ def test_so_it_is_with_one_that_ceases_to_be_plain(part, named):
         meter.update(1.0)
         rank.send()
     assert [path for path in rank.held.paths if path.startswith("meter")] == named
-    assert (undo.put_back(), undo.changed_library_objects()) == ([], ["meter"] * len(named))
+    assert undo.put_back() == []
+    assert undo.changed_library_objects() == ["meter"] * len(named)
 
 
 def test_none_is_made_that_lacks_an_attribute():
@@ -110,7 +113,8 @@ def test_none_is_made_that_lacks_an_attribute():
     rank.script.meter = Meter(reduce=max, count=3)
     rank.send()
     replacement = Rank(meter=None)
-    assert (replacement.values.restore(rank.held, CPU), replacement.script.meter) == (["meter"], None)
+    assert replacement.values.restore(rank.held, CPU) == ["meter"]
+    assert replacement.script.meter is None
     replacement.script.meter = Meter(reduce=max)
     assert replacement.replace(rank).meter.count == 3
 

@@ -107,7 +107,8 @@ def test_what_a_worker_changes_itself_stays_its_own():
     workers = Workers(lambda: {"state": {"step": 0, "best": 9.0}, "loss": None})
     workers.step(lambda script: script.state.update(best=1.0, since=0), after=on_all)
     script = workers.take_over()
-    assert (script.loss, script.state) == (1.0, {"step": 2, "best": 1.0, "since": 0})
+    assert script.loss == 1.0
+    assert script.state == {"step": 2, "best": 1.0, "since": 0}
 
 
 @pytest.mark.parametrize("is_reported", [False, True])
@@ -136,7 +137,8 @@ def test_an_entry_outlasts_the_variable_that_all_had_for_it():
     workers.step(lambda script: (bind(script, 7), script.rows.append(script.row)), after=lambda s, r: r and bind(s, r))
     workers.step(before=bind)
     script = workers.take_over()
-    assert (script.rows, script.row) == ([{"rank": 0}, {"rank": 7}], {"rank": 1})
+    assert script.rows == [{"rank": 0}, {"rank": 7}]
+    assert script.row == {"rank": 1}
 
 
 def test_a_report_that_a_failure_has_hidden_from_some_comes_again():

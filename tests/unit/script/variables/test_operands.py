@@ -73,7 +73,8 @@ def test_a_generator_holds_what_it_passes_on():
     for wrap, positions in (passing, [[6]]), (looping, []):
         source = endless_operands()
         for found in itertools.islice(wrap(source), OFTEN):
-            assert (positions_in(found), found.values[len(positions) :]) == (positions, [source])
+            assert positions_in(found) == positions
+            assert found.values[len(positions) :] == [source]
 
 
 def test_a_call_that_loops_in_c_is_refused():
@@ -110,7 +111,8 @@ def test_a_range_with_other_bounds_is_set_by_its_next_number_or_by_its_rest():
     longer, from_checkpoint = iter(range(100)), iter(range(20))
     assert counters.move(longer, [47, 3], by_rest=False)
     assert counters.move(from_checkpoint, [47, 3], by_rest=True)
-    assert (next(longer), [*from_checkpoint]) == (47, [17, 18, 19])
+    assert next(longer) == 47
+    assert [*from_checkpoint] == [17, 18, 19]
     assert not counters.move(iter(range(20)), [47, 3], by_rest=False)
     assert not counters.move(iter(range(0, 100, 2)), [47, 3], by_rest=False)
     assert not counters.move(itertools.count(), [47, 3], by_rest=False)
@@ -119,6 +121,7 @@ def test_a_range_with_other_bounds_is_set_by_its_next_number_or_by_its_rest():
 def test_only_a_count_in_steps_of_one_is_a_counter():
     count, numbered = itertools.count(), enumerate("ab")
     assert all(counters.move(counter, [7], by_rest=False) for counter in (count, numbered))
-    assert (next(count), next(numbered)) == (7, (7, "a"))
+    assert next(count) == 7
+    assert next(numbered) == (7, "a")
     others = itertools.count(0, 2), itertools.count(0.5), enumerate("ab", 1 << 80), iter(range(1 << 80)), iter([1])
     assert not any(map(counters.is_counter, others))

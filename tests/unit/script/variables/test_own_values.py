@@ -192,7 +192,8 @@ def test_a_capture_keeps_its_moment():
     rank.values.capture()
     rank.held.apply(capture.encode())
     script = Rank(history=[], total=torch.zeros(2)).replace(rank)
-    assert (script.history, script.total.tolist()) == ([1.0], [1, 1])
+    assert script.history == [1.0]
+    assert script.total.tolist() == [1, 1]
 
 
 def test_objects_stay_the_same_ones_where_they_last():
@@ -212,8 +213,13 @@ def test_objects_stay_the_same_ones_where_they_last():
     values = before["meter"].values
     script = Rank(**before).replace(rank)
     assert all(getattr(script, name) is thing for name, thing in before.items())
-    assert (values, script.total.tolist(), script.counts.tolist(), script.seen) == ([1], [1, 1], [0, 5], {"a": 1})
-    assert (script.model.calls, script.loss.item(), script.loss.grad_fn) == (7, rank.script.loss.item(), None)
+    assert values == [1]
+    assert script.total.tolist() == [1, 1]
+    assert script.counts.tolist() == [0, 5]
+    assert script.seen == {"a": 1}
+    assert script.model.calls == 7
+    assert script.loss.item() == rank.script.loss.item()
+    assert script.loss.grad_fn is None
 
 
 def test_nothing_is_written_into_a_data_set():
@@ -232,8 +238,12 @@ def test_nothing_is_written_into_a_data_set():
     replacement = Rank(**variables())
     read(replacement.script, 0)
     script = replacement.replace(rank)
-    assert (script.x.tolist(), script.row["x"].tolist(), script.sample.x) == ([4, 5], [4, 4], 4)
-    assert (script.data[:2].tolist(), script.rows[0]["x"].tolist(), script.samples[0].x) == ([0, 1], [0, 0], 0)
+    assert script.x.tolist() == [4, 5]
+    assert script.row["x"].tolist() == [4, 4]
+    assert script.sample.x == 4
+    assert script.data[:2].tolist() == [0, 1]
+    assert script.rows[0]["x"].tolist() == [0, 0]
+    assert script.samples[0].x == 0
 
 
 def test_kept_tensors_and_their_views_are_left_alone():
@@ -276,8 +286,11 @@ def test_outputs_metrics_and_generators_of_libraries_are_restored():
         rank.script.copies = deepcopy(rank.script.generators)
         rank.send()
     script = new_rank().replace(rank)
-    assert (script.mean.compute(), script.values.compute().tolist()) == (1.5, [1, 2])
-    assert (script.outputs.loss, script.outputs[0], script.batch["ids"]) == (2, 2, 2)
+    assert script.mean.compute() == 1.5
+    assert script.values.compute().tolist() == [1, 2]
+    assert script.outputs.loss == 2
+    assert script.outputs[0] == 2
+    assert script.batch["ids"] == 2
     assert draw(script.generators) == draw(script.copies) == draw(rank.script.generators)
 
 
@@ -377,7 +390,8 @@ def test_no_value_makes_a_capture_or_a_restore_fail():
     rank.send(times=20)
     replacement = Rank(**variables("old"), all=odd_values(), count=0)
     assert "count" not in replacement.values.restore(rank.held, CPU)
-    assert (replacement.script.count, replacement.script.new4.tolist()) == (1, [1, 1])
+    assert replacement.script.count == 1
+    assert replacement.script.new4.tolist() == [1, 1]
 
 
 # -- limits ----------------------------------------------------------------------------------------------------------
@@ -407,7 +421,8 @@ def test_the_smallest_changes_come_first():
         torch._foreach_add_(rank.script.average, 1)
         rank.script.count += 1
         assert len(rank.send()) <= outbox.CAPTURE_BYTES_MAX
-    assert (len(rank.values.too_large), len(rank.held.paths)) == (5, 6)
+    assert len(rank.values.too_large) == 5
+    assert len(rank.held.paths) == 6
 
 
 def test_beyond_the_limit_for_all_the_largest_value_goes(monkeypatch):
@@ -418,7 +433,8 @@ def test_beyond_the_limit_for_all_the_largest_value_goes(monkeypatch):
         rank.script.losses.append(step)
         rank.send()
         assert rank.held.size <= 50_000
-    assert ([*rank.values.too_large], [*rank.held.paths]) == (["rows"], ["losses"])
+    assert [*rank.values.too_large] == ["rows"]
+    assert [*rank.held.paths] == ["losses"]
 
 
 @pytest.mark.parametrize("compare", [lists.begins_with_ids, lists._has_ids], ids=["here", "without the known layout"])
@@ -449,7 +465,8 @@ def test_a_change_in_a_longer_container_is_found_in_turn_and_frequent_ones_are_n
     rank.script.meters[10].sum = 2.0
     rank.send()
     script = new_rank().replace(rank)
-    assert (sum(script.table.values()), sum(meter.sum for meter in script.meters)) == (3, 3)
+    assert sum(script.table.values()) == 3
+    assert sum(meter.sum for meter in script.meters) == 3
     for step in range(3):
         rank.script.huge[::100] = [step + 0.5] * 500
         rank.send()
@@ -604,7 +621,8 @@ def test_a_step_after_a_million_costs_as_much_as_an_early_one():
             rank.script.rows += [{"loss": 0.5} for _ in range(110 + steps // 10_000)]
             rank.send()
         costs = cost_of_steps(rank, train)
-        assert (len(rank.held.records["losses"].entries), rank.held.left_out) == (steps + 164, [])
+        assert len(rank.held.records["losses"].entries) == steps + 164
+        assert rank.held.left_out == []
         return costs
 
     (early_lines, early_size), (late_lines, late_size) = cost_after(4000), cost_after(1_000_000)

@@ -159,7 +159,8 @@ def test_what_is_not_sent_is_named(capsys):
 
     events = []
     _, newcomer = after_replay(lambda: SimpleNamespace(best=None, count=0), compute, events=events)
-    assert (newcomer.best, newcomer.count) == (None, 3)
+    assert newcomer.best is None
+    assert newcomer.count == 3
     assert [(event["restored"], event["different"]) for event in events] == [(["count"], ["best"])]
     (kept,) = capsys.readouterr().err.splitlines()
     assert "keeps its own best," in kept
@@ -222,8 +223,14 @@ def test_code_that_ran_twice_leaves_the_trace_of_once():
         shared.add(number + 1)
     assert {"test().number", "test().total", "test().draws"} <= {*undo.put_back()}
     first, second = itertools.islice(iter(random.Random(0).random, None), 2)
-    assert (number, counts, total.tolist(), seen) == (1, {"a": 1, "False": first}, [1, 1], [1])
-    assert (record.value, matrix.tolist(), shared, draws.random()) == (0.5, [0, 1, 0], {1, 2}, second)
+    assert number == 1
+    assert counts == {"a": 1, "False": first}
+    assert total.tolist() == [1, 1]
+    assert seen == [1]
+    assert record.value == 0.5
+    assert matrix.tolist() == [0, 1, 0]
+    assert shared == {1, 2}
+    assert draws.random() == second
 
 
 def test_a_digest_tells_whether_data_has_changed():
@@ -262,7 +269,8 @@ def test_a_parameter_group_that_the_script_holds_stays_that_of_its_optimizer():
     state, group = sent(kept.states()), optimizer.param_groups[0]
     group["lr"] = 0.5
     kept.load(state)
-    assert (group is optimizer.param_groups[0], group["lr"]) == (True, 0.1)
+    assert group is optimizer.param_groups[0]
+    assert group["lr"] == 0.1
 
 
 class Wrapper(torch.optim.Optimizer):

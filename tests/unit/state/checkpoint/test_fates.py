@@ -119,7 +119,8 @@ def test_a_checkpoint_counts_although_older_ones_cannot_be_deleted(tmp_path: Pat
     checkpoints.format = checkpoints.format._replace(prune=lambda *_: 1 / 0)
     checkpoints.write(3, lambda path: folders.Outcome(step=3, path=path))
     checkpoints.tell_own_problems()
-    assert (checkpoints.saved_step, checkpoints.why_unsaved) == (3, "")
+    assert checkpoints.saved_step == 3
+    assert checkpoints.why_unsaved == ""
 
 
 def report(state: PartState, attempt: str = "a", number: int = 0, saved_step: int = 0) -> SaveReport:

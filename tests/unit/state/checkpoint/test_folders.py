@@ -153,7 +153,9 @@ def test_a_whole_checkpoint_of_an_earlier_run_gives_way(tmp_path: Path):
 def test_a_manifest_comes_back_as_it_was(tmp_path: Path):
     made(tmp_path, 4)
     found = read_manifest(folders.path_of_step(tmp_path, 4))
-    assert (found.step, found.scalars, found.shapes) == (4, {"0.step": 3.0}, {"w": (2, 3)})
+    assert found.step == 4
+    assert found.scalars == {"0.step": 3.0}
+    assert found.shapes == {"w": (2, 3)}
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"format": 2}', '{"format": 1}', "null"])
@@ -415,10 +417,13 @@ def test_a_pointer_is_followed_if_its_checkpoint_is_complete_and_else_the_newest
         found = folders.newest_by_pointer(path, "latest", is_complete, lambda folder: "bad" * (folder.name == damaged))
         return found and found.name
 
-    assert (newest(tmp_path), newest(parent), newest(parent / "old")) == ("newer", "newer", "old")
+    assert newest(tmp_path) == "newer"
+    assert newest(parent) == "newer"
+    assert newest(parent / "old") == "old"
     assert newest(tmp_path / "none") is None
     (parent / "latest").write_text("named\n")
-    assert (newest(tmp_path), newest(tmp_path, damaged="named")) == ("named", "newer")
+    assert newest(tmp_path) == "named"
+    assert newest(tmp_path, damaged="named") == "newer"
     (parent / "latest").write_text("torn")
     assert newest(tmp_path) == "newer"
 
@@ -505,7 +510,8 @@ def test_an_unfinished_folder_that_no_pointer_names_is_not_damaged(tmp_path: Pat
 
 def test_a_manifest_tells_a_setting_of_its_run_or_the_default(tmp_path: Path):
     whole = read_manifest(folders.path_of_step(made(tmp_path, 4, config={"model": {"width": 64}}), 4))
-    assert (whole.setting("model", "width"), replace(whole, config={}).setting("model", "width")) == (64, 128)
+    assert whole.setting("model", "width") == 64
+    assert replace(whole, config={}).setting("model", "width") == 128
 
 
 def test_any_object_that_stands_for_a_path_is_taken(tmp_path: Path):

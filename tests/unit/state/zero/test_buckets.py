@@ -116,7 +116,8 @@ def test_a_member_may_be_in_no_bucket_and_a_bucket_without_elements():
     layout = cut([512, 0], 3, "interleaved", 64, [((0,), (1,)), ((1,), (0,))])
     assert layout.shards == ((), ((0, 512),), ())
     assert (layout.pieces(0), layout.pieces(2)) == (((1, ()),), ())
-    assert (layout.spans(1), ranges_of(layout, 1)) == (((),), ())
+    assert layout.spans(1) == ((),)
+    assert ranges_of(layout, 1) == ()
 
 
 @given(st.data())

@@ -23,7 +23,9 @@ FROZEN = [Weight("a.weight", (2, 2), 0, 4, is_trained=False), *WEIGHTS[1:]]
 
 def test_matrices_are_decayed_and_frozen_ones_are_in_no_group():
     groups = groups_by_decay(WEIGHTS)
-    assert (groups.spans, groups.frozen, group_marks(groups)) == ((((0, 4), (6, 8)), ((4, 6),)), (), {})
+    assert groups.spans == (((0, 4), (6, 8)), ((4, 6),))
+    assert groups.frozen == ()
+    assert group_marks(groups) == {}
     assert groups_by_decay(WEIGHTS, every=True).spans == (((0, 8),), ())
     groups = groups_by_decay(FROZEN)
     assert (groups.spans, groups.frozen) == ((((6, 8),), ((4, 6),)), ((0, 4),))
@@ -35,7 +37,8 @@ def test_equal_options_are_one_group():
     assert (groups.options, groups.spans) == (({}, {"lr": 0.1}), (((0, 6),), ((6, 8),)))
     asked: list[str] = []
     groups = groups_by_choice(FROZEN, lambda name, shape: asked.append(name) or {})
-    assert (asked, groups.frozen) == (["a.bias", "b.weight"], ((0, 4),))
+    assert asked == ["a.bias", "b.weight"]
+    assert groups.frozen == ((0, 4),)
 
 
 def test_something_must_be_trained():

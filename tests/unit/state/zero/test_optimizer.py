@@ -155,7 +155,8 @@ def test_blocks_of_any_size_have_the_bits_of_the_plain_optimizer(monkeypatch, na
     memory = optimizer.state().raw.data_ptr()
     apply_update_in_place(optimizer, 1, STEPS)
     check_equal(name, optimizer)
-    assert (optimizer.versions, optimizer.state().raw.data_ptr()) == ((STEPS,), memory)
+    assert optimizer.versions == (STEPS,)
+    assert optimizer.state().raw.data_ptr() == memory
 
 
 @pytest.mark.parametrize("moment", [0, 1, 4])

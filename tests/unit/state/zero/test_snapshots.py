@@ -188,7 +188,8 @@ def test_the_only_worker_has_a_snapshot_of_itself_in_other_memory(rule: str, adj
     for version in (1, 2, 3):
         members.step(version, adjusted=adjusted)
         members.check(version)
-    assert (members.network.posted, shards.snapshots.bytes_sent) == (0, 0)
+    assert members.network.posted == 0
+    assert shards.snapshots.bytes_sent == 0
     assert [(offer.shard, offer.version, offer.owner) for offer in shards.offers()] == [(0, 3, True), (0, 3, False)]
     flip(shards.optimizer.state())
     assert shards.snapshot_digest(0, 3) == shards.digests[3][0] != shards.digest(0, 3)

@@ -67,7 +67,8 @@ def test_the_end_is_the_models_if_the_tokenizer_names_none_and_else_its_lack_is_
     write_llama(tmp_path / "model", eos_token_id=[257, 256])
     model = {"name": "transformers", "path": str(tmp_path / "model")}
     trained, _, lines = opened(config_of("datasets", file, length=1, model=model))
-    assert (stream_of(trained)[-1], lines) == (257, [])
+    assert stream_of(trained)[-1] == 257
+    assert lines == []
 
 
 def trained_tokenizer(kind, text):

@@ -20,7 +20,9 @@ def test_targets_are_what_the_masks_hide():
     for index in range(10):
         row = data.sample(index)
         inputs, targets = data.inputs_and_targets(row[None])
-        assert (inputs.shape, targets.shape, row.dtype) == ((1, 20), (1, 3), torch.int64)
+        assert inputs.shape == (1, 20)
+        assert targets.shape == (1, 3)
+        assert row.dtype == torch.int64
         assert torch.equal(
             inputs[inputs != MASK],
             torch.tensor([t for t in range(20 * index + 1, 20 * index + 21) if t not in targets]),

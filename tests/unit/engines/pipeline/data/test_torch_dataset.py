@@ -210,4 +210,5 @@ def test_samples_that_do_not_fit_together_are_refused_unless_the_data_set_collat
 
 def test_dicts_of_inputs_stay_dicts():
     inputs, targets = as_indexed_dataset(Rows(({"x": torch.zeros(3)}, 1)), 1).batch([0, 0])
-    assert (inputs["x"].shape, targets.tolist()) == ((2, 3), [1, 1])
+    assert inputs["x"].shape == (2, 3)
+    assert targets.tolist() == [1, 1]

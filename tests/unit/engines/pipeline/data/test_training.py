@@ -71,5 +71,6 @@ def test_chats_have_the_loss_of_their_answers_and_the_export_is_ready(tmp_path, 
     assert loss == pytest.approx(mean_loss(net, samples), rel=1e-6)
     export.run([str(tmp_path), "tuned", "--transformers"])
     exported = transformers.AutoTokenizer.from_pretrained("tuned")
-    assert (exported.eos_token, exported.chat_template) == (END, CHAT_TEMPLATE)
+    assert exported.eos_token == END
+    assert exported.chat_template == CHAT_TEMPLATE
     assert transformers.GenerationConfig.from_pretrained("tuned").eos_token_id == [exported.eos_token_id]

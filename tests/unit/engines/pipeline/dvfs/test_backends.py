@@ -60,7 +60,9 @@ def test_clocks_that_are_off_are_left_alone():
 def test_the_simulated_device_obeys_within_its_range():
     backend = open_backend(from_mapping({"dvfs": {"backend": "simulated"}}).dvfs, [0])
     assert isinstance(backend, Simulated)
-    assert (backend.range_mhz(0)[0], backend.range_mhz(0)[-1], backend.get(0)) == (500, 1200, 1000)
+    assert backend.range_mhz(0)[0] == 500
+    assert backend.range_mhz(0)[-1] == 1200
+    assert backend.get(0) == 1000
     assert [backend.set(0, mhz) for mhz in (1100, 1503, 1, 914)] == [1100, 1200, 500, 910]
     assert (backend.get(0), backend.get(1)) == (910, 1000)
     backend.reset()
@@ -220,7 +222,9 @@ def test_nvml_locks_and_gives_back():
     library = FakeNvml()
     library.locked[0] = (600, 600)  # by a job that was killed with its restorer
     backend = Nvml(Dvfs(), [0, 1], library)
-    assert (library.locked, backend.nominal_mhz(0), backend.get(0)) == ({}, 0, 1500)
+    assert library.locked == {}
+    assert backend.nominal_mhz(0) == 0
+    assert backend.get(0) == 1500
     assert backend.range_mhz(0) == (600, 900, 1200, 1500, 1980)
     assert (backend.set(0, 1190), backend.set(0, 1900), backend.set(1, 900)) == (1200, 1500, 1500)
     assert backend.set(1, 1200, may_exceed=True) == 1500

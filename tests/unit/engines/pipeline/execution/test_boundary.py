@@ -108,7 +108,8 @@ def test_a_change_in_place_shows_in_all_tensors_that_share_the_memory(across):
     assert torch.equal(part, whole[:, 1:])
     assert torch.equal(detached, whole)
     assert torch.equal(apart, whole - 100)
-    assert (part.requires_grad, detached.requires_grad) == (True, False)
+    assert part.requires_grad is True
+    assert detached.requires_grad is False
 
 
 @both_ways

@@ -110,7 +110,8 @@ def test_a_step_that_compiles_is_announced_and_not_timed():
         stage.timer.note_pass(0, 0, 1, 0.0, work=1)
         stage.timer.commit()
         work.append(stage.timer.report_layers([0], [1.0], 1)[-1])
-    assert (announced, work) == ([0], [0, 1])
+    assert announced == [0]
+    assert work == [0, 1]
 
 
 def test_a_graph_break_is_refused():

@@ -265,7 +265,9 @@ def test_a_step_begins_without_sums_and_ends_without_records():
     gradients.losses[0] = 1.5
     gradients.hold(Buckets(TABLE, [(1,)]))
     gradients.forget_records()
-    assert (gradients.losses, gradients.summed_layers, gradients.set_aside) == ({}, {}, {})
+    assert gradients.losses == {}
+    assert gradients.summed_layers == {}
+    assert gradients.set_aside == {}
     assert gradients.sums[1,].buffer.any()
     gradients.hold(Buckets(TABLE, [(0,)]))
     assert gradients.set_aside == {}, "sums of a step that is over are of no use"
@@ -321,7 +323,9 @@ def test_lent_memory_is_that_of_the_sums_and_is_lent_once(numerics, sizes):
     for number, (_, row) in enumerate(rows, 1):
         row.fill_(-number)
     for number, (size, row) in enumerate(rows, 1):
-        assert (len(row), row.dtype, row.storage_offset() % ALIGNED) == (size, torch.float32, 0)
+        assert len(row) == size
+        assert row.dtype == torch.float32
+        assert row.storage_offset() % ALIGNED == 0
         assert int((torch.cat(memories) == -number).sum()) == size
     gradients.begin()
     assert not torch.cat(memories).view(torch.int32).any()

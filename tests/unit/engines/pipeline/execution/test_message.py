@@ -57,7 +57,8 @@ def test_what_is_packed_arrives_with_its_kinds_shapes_flags_and_form(sent):
     payload.copy_(message)
     assert [(x.dtype, x.shape) for x in views] == [(x.dtype, x.shape) for x in sent]
     assert all(torch.equal(view, x) for view, x in zip(views, sent, strict=True))
-    assert (received_flags, form) == (flags, ["größe", None, -0.5])
+    assert received_flags == flags
+    assert form == ["größe", None, -0.5]
     assert all(view.data_ptr() % ALIGNMENT == 0 for view in views if view.numel())
 
 

@@ -134,7 +134,9 @@ def test_what_goes_from_segment_to_segment_are_tuples_of_any_dtypes():
     stage = whole_stage(dtype=torch.bfloat16)
     received = carried(stage.forward(1, 0, 0, 2, Parcel(), ALL))
     x, tokens = received.tensors
-    assert (x.dtype, tokens.dtype, received.takes_gradient) == (torch.bfloat16, torch.int64, (True, False))
+    assert x.dtype == torch.bfloat16
+    assert tokens.dtype == torch.int64
+    assert received.takes_gradient == (True, False)
     (loss,) = stage.forward(1, 0, 2, LAYERS, received, ALL).tensors
     assert loss.dtype == torch.float32
     gradients = stage.backward_input(1, 0, 2, LAYERS, Parcel())

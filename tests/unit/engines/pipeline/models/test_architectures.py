@@ -50,5 +50,7 @@ def test_the_copy_of_a_model_of_70_billion_parameters_is_small_but_has_its_block
             transformers.LlamaConfig(vocab_size=128256, num_hidden_layers=80, **sizes)
         )
     narrow, _ = narrow_copy(model)
-    assert (model.num_parameters() // 10**9, narrow.num_parameters() // 10**6) == (70, 5)
-    assert (len(narrow.model.layers), narrow.config.head_dim) == (80, 128)
+    assert model.num_parameters() // 10**9 == 70
+    assert narrow.num_parameters() // 10**6 == 5
+    assert len(narrow.model.layers) == 80
+    assert narrow.config.head_dim == 128

@@ -56,7 +56,10 @@ def test_it_computes_the_stock_logits_and_trains_alike_wherever_it_is_cut(kind, 
 def test_placeholders_have_the_attributes_of_what_they_replace():
     model = make_model("gpt2")
     trunk = shell_of(model, find_cuts(model, "model")[0], "lm_head").transformer
-    assert (trunk.drop.p, trunk.wte.num_embeddings, trunk.wpe.embedding_dim, trunk.ln_f.eps) == (0.1, 256, 32, 1e-5)
+    assert trunk.drop.p == 0.1
+    assert trunk.wte.num_embeddings == 256
+    assert trunk.wpe.embedding_dim == 32
+    assert trunk.ln_f.eps == 1e-5
     assert not [*trunk.parameters()]
 
 
@@ -66,7 +69,10 @@ def test_a_keyed_dropout_keeps_attributes_and_hooks():
     model[0].register_forward_hook(lambda module, inputs, output: output + 1)
     use_keyed_dropouts(model.eval(), 0)
     assert isinstance(model[0], KeyedDropout)
-    assert (model[0].p, model[0].label, model[0].training, model(torch.zeros(1)).item()) == (0.3, "mine", False, 1)
+    assert model[0].p == 0.3
+    assert model[0].label == "mine"
+    assert model[0].training is False
+    assert model(torch.zeros(1)).item() == 1
 
 
 def test_an_adapter_is_trained_by_a_module_that_reads_its_weight():

@@ -35,7 +35,9 @@ def test_what_is_seen_on_either_side_counts(place):
 def test_activations_travel_with_what_is_seen():
     layers = Layers(Encoder(SHAPE), seed=1)
     hidden, seen = layers.build(1)(layers.build(0)(TOKENS))
-    assert (hidden.shape, hidden.dtype, seen.dtype) == ((2, 8, 32), torch.float32, torch.bool)
+    assert hidden.shape == (2, 8, 32)
+    assert hidden.dtype == torch.float32
+    assert seen.dtype == torch.bool
     assert torch.equal(seen, TOKENS != MASK)
 
 

@@ -177,7 +177,8 @@ def test_senseless_numbers_are_refused(wrong):
 
 def test_a_faster_clock_costs_the_square_of_its_voltage_and_a_late_device_draws_until_it_is_done():
     device = ClockProfile(nominal_mhz=1000, compute_share=1.0, knee=0.5, knee_voltage=0.75)
-    assert (device.voltage(2000), device.power_w(2000)) == (1.5, 100 + 300 * 2 * 1.5**2)
+    assert device.voltage(2000) == 1.5
+    assert device.power_w(2000) == 100 + 300 * 2 * 1.5**2
     assert device.energy_j(500, 1.0, 1.0) == 2 * device.power_w(500)
 
 
@@ -216,7 +217,8 @@ def test_nobody_is_raised_if_the_step_gains_nothing():
 def test_a_member_keeps_a_clock_of_its_own_through_further_rounds():
     second = choose_again(choose([1.0, 1.0, 1.0], RANGE, DEVICE, boost=1.2), [800, 1000, 1000])
     third = choose_again(second, [800, 900, second.mhz[2]])
-    assert (second.mhz, third.mhz) == ((800, 800, 800), (800, 900, 800))
+    assert second.mhz == (800, 800, 800)
+    assert third.mhz == (800, 900, 800)
     assert third.before == second.before == (1.0, 1200.0)
 
 

@@ -120,7 +120,9 @@ def test_a_large_step_is_one_team_only_if_smaller_ones_have_no_room(monkeypatch)
         monkeypatch.setattr(scheduler, "SEGMENTS_SIMULATED_MAX", segments_max)
         return len(make_plan(config, None, view, replace(profile, limit_gib=limit_gib)).teams)
 
-    assert (number_of_teams(33), number_of_teams(32), number_of_teams(32, limit_gib=2.0)) == (1, 2, 1)
+    assert number_of_teams(33) == 1
+    assert number_of_teams(32) == 2
+    assert number_of_teams(32, limit_gib=2.0) == 1
 
 
 @pytest.mark.parametrize(
@@ -143,7 +145,8 @@ def test_layers_that_do_not_fit_are_refused_by_the_tighter_limit(setting_gib, de
 def test_a_plan_names_its_teams_and_the_first_slow_members():
     profile = replace(model_of([1.0] * 16), message=0.5)
     plan = make_plan(config_of(24, stages=4, fluid=True), None, view_of(set(range(12)) - {5}), profile)
-    assert (plan.epoch, plan.message) == (2, 0.5)
+    assert plan.epoch == 2
+    assert plan.message == 0.5
     assert plan.reason.startswith("stages of 3+2+3+3 workers in teams of 4+4+3, layers 0-3; 0-5 | 4-7 | ")
     for count, ending in ((3, "rank 2 computes 2x slower than its peers"), (4, "its peers; and 1 more")):
         slowdowns = {f"w{rank}": 2.0 for rank in range(count)} | {"gone": 9.0}

@@ -224,7 +224,9 @@ def test_a_member_may_hold_more_where_its_stage_has_fewer_and_always_enough_to_g
 
 def test_every_layer_takes_time_and_the_largest_has_enough_digits():
     ticks, unit = ticks_of([3.0, 1e-30])
-    assert (ticks[0] * unit, ticks[0].bit_length(), ticks[1]) == (3.0, DIGITS, 1)
+    assert ticks[0] * unit == 3.0
+    assert ticks[0].bit_length() == DIGITS
+    assert ticks[1] == 1
 
 
 def test_only_results_that_go_to_another_member_take_the_time_of_a_message():

@@ -22,7 +22,8 @@ def buffers() -> BlockBuffers:
 def test_a_buffer_is_in_use_until_its_last_view_is_gone(buffers):
     view = buffers.empty(SIZE, torch.float32, CPU)[:1].detach()
     other = buffers.empty(SIZE, torch.float32, CPU)
-    assert (view.item(), other[0].item()) == (7, 0)
+    assert view.item() == 7
+    assert other[0].item() == 0
     del view
     assert buffers.empty(SIZE, torch.float32, CPU)[0] == 7
 

@@ -92,4 +92,5 @@ def test_the_memory_of_nccl_is_warned_of_but_refuses_no_job():
     verdict = judge_devices(
         MODEL, 8, Numerics.EXACT, 23 * GB, may_use_compact=False, is_resumed=False, nccl_bytes=4 * GB
     )
-    assert (on_devices(23 * GB).outcome, verdict.outcome) == (Outcome.FITS, Outcome.DOUBTFUL)
+    assert on_devices(23 * GB).outcome == Outcome.FITS
+    assert verdict.outcome == Outcome.DOUBTFUL

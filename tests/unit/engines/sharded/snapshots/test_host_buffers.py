@@ -34,7 +34,8 @@ def test_two_versions_take_turns_in_the_same_pages_whatever_their_sizes():
     committed = memory.empty(SIZE, SIZE).fill_(1)
     for step, size in enumerate([SIZE, SIZE, 2 * SIZE, 2 * SIZE, SIZE // 2, SIZE], 2):
         arriving = memory.empty(size, size)
-        assert (len(arriving), arriving[0]) == (size, step - 2)
+        assert len(arriving) == size
+        assert arriving[0] == step - 2
         arriving.fill_(step)
         assert (committed == step - 1).all()
         committed = arriving
@@ -61,4 +62,5 @@ def test_a_limit_on_the_size_of_files_only_prevents_mapping():
         shard = memory.empty(SIZE, SIZE).fill_(7)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert (len(shard), memory.handle_of(shard)) == (SIZE, None)
+    assert len(shard) == SIZE
+    assert memory.handle_of(shard) is None
