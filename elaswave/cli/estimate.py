@@ -12,7 +12,6 @@ from elaswave.cli.arguments import WIDTH, Parser
 from elaswave.config import Config, Numerics
 from elaswave.engines.estimate import (
     Cost,
-    JobSize,
     ddp,
     expert_traffic,
     fits,
@@ -22,6 +21,7 @@ from elaswave.engines.estimate import (
     survivors_fit,
     workers_needed,
 )
+from elaswave.engines.job_size import JobSize
 from elaswave.engines.sharded.grid import Grid
 from elaswave.errors import ConfigError
 

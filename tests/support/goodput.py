@@ -10,7 +10,7 @@ import math
 import sys
 from pathlib import Path
 
-from elaswave.engines import estimate
+from elaswave.engines import estimate, job_size
 
 BENCHMARKS = Path(__file__).parents[2] / "docs" / "benchmarks.md"
 STALL_S = 2.0  # for which an asynchronous checkpoint stops the training
@@ -37,7 +37,7 @@ def restarting(between_s: float) -> float:
 
 def recovering(between_s: float, gpus: int) -> float:
     """The same for a sharded job whose failures cost what `elaswave plan` says."""
-    size = estimate.JobSize(model_parameters=8e9, workers=gpus)
+    size = job_size.JobSize(model_parameters=8e9, workers=gpus)
     return math.exp(-estimate.sharded(size, nccl=True).loss_s / between_s)
 
 

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field, replace
 from elaswave.base.topology import LEASES_FOLDER, View
 from elaswave.control.detector import Timeouts
 from elaswave.control.node import failover
+from elaswave.control.node.actions import ToPrimary, WorkerAction
 from elaswave.control.node.failover import Failover
-from elaswave.control.node.workers import NodeWorkers, ToPrimary, WorkerAction
+from elaswave.control.node.workers import NodeWorkers
 from elaswave.control.primary import actions as primary
 from elaswave.control.primary.coordinator import Coordinator
 from elaswave.control.primary.membership import JobLimits

@@ -5,59 +5,16 @@ from dataclasses import dataclass, field, replace
 
 from elaswave.base.topology import View, lost_between
 from elaswave.control.detector import BUSY_FACTOR, Evidence, Timeouts, detect_worker_failure
-from elaswave.control.node.hangs import SaveStacks, describe_hang
+from elaswave.control.node.actions import Kill, MarkInterrupted, ToPrimary, ToWorker, WorkerAction
+from elaswave.control.node.hangs import describe_hang
+from elaswave.control.node.starting import StartingProcesses
+from elaswave.control.node.succession import Succession
 from elaswave.control.node.worker import Worker, state_survives_without
 from elaswave.control.primary.actions import RecordEvent, Warn
 from elaswave.control.primary.membership import lowest_free
 from elaswave.control.protocol import messages as msg
 from elaswave.control.rate_limit import RateLimit
 from elaswave.run.event_fields import Death, SilenceFields, Spare
-
-
-@dataclass(frozen=True, slots=True)
-class ToWorker:
-    worker_id: str
-    message: msg.Message
-
-
-@dataclass(frozen=True, slots=True)
-class Kill:
-    """The action of killing a process, and all that it has started."""
-
-    pid: int
-
-
-@dataclass(frozen=True, slots=True)
-class ToPrimary:
-    message: msg.Message
-
-
-@dataclass(frozen=True, slots=True)
-class MarkInterrupted:
-    """The action of showing all workers, without a message to read, that no step can be completed in these views."""
-
-    epochs: range
-
-
-WorkerAction = ToWorker | MarkInterrupted | Kill | RecordEvent | ToPrimary | SaveStacks | Warn
-
-
-@dataclass(slots=True)
-class _StartingProcess:
-    """A process that has not connected yet."""
-
-    pid: int
-    since: float
-    running_at: float
-    killed: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class _AwaitedSuccessor:
-    main: str  # the worker that it follows as the main one
-    local_rank: int
-    since: float
-
 
 FENCE_GRACE_S = 1.0  # a fenced worker may take this long to end by itself before it is killed
 EVIDENCE_MAX = 256
@@ -85,7 +42,7 @@ class NodeWorkers:
     holder_ids: tuple[str, ...] = ()  # the workers that have the state, as a local one has reported last
     actions: list[WorkerAction] = field(default_factory=list)
     _workers: dict[str, Worker] = field(default_factory=dict)
-    _starting: dict[str, _StartingProcess] = field(default_factory=dict)
+    _starting: StartingProcesses = field(default_factory=StartingProcesses)
     # by worker id, how and why members have ended, until a view no longer contains them
     _fates: dict[str, msg.Fate] = field(default_factory=dict)
     _evidence: dict[str, str] = field(default_factory=dict)
@@ -101,9 +58,7 @@ class NodeWorkers:
     _final_rejection: msg.Turned | None = None  # see `end_with`
     _view: View | None = None
     _first_epochs: dict[str, int] = field(default_factory=dict)  # in which this node has seen each member of that view
-    _main: str = ""  # see `msg.Report` for these two
-    _no_successor_for: str = ""
-    _awaited_successor: _AwaitedSuccessor | None = None  # the one that this node's launcher is to start
+    _succession: Succession = field(default_factory=Succession)
     _suspect_limit: RateLimit = field(init=False)
 
     def __post_init__(self) -> None:
@@ -139,8 +94,8 @@ class NodeWorkers:
             expected_workers=0 if self.leaving else self.expected_workers,
             coming=self._reported_num_starting,
             retired=tuple([self._last_members.get(local_rank, "") for local_rank in sorted(self._retired_ranks)]),
-            main=self._main,
-            no_successor_for=self._no_successor_for,
+            main=self._succession.main,
+            no_successor_for=self._succession.no_successor_for,
         )
 
     @property
@@ -153,7 +108,7 @@ class NodeWorkers:
             for worker in self._workers.values()
             if worker.join is None and not worker.stands_by and not worker.has_ended
         ]
-        num_starting = len(unready) + sum(not start.killed for start in self._starting.values())
+        num_starting = len(unready) + self._starting.num_alive
         return self.expected_workers if self.is_launching else num_starting
 
     @property
@@ -174,7 +129,7 @@ class NodeWorkers:
         """Register a worker that has sent its hello; return why it is refused, or None."""
         if hello.worker_id in self._workers:
             return already_connected(hello.worker_id)
-        self._starting.pop(hello.worker_id, None)
+        self._starting.forget(hello.worker_id)
         taken = {worker.local_rank for worker in self._workers.values() if not worker.has_ended}
         local_rank = lowest_free(taken) if hello.local_rank is None else hello.local_rank
         self._workers[hello.worker_id] = Worker(
@@ -212,18 +167,14 @@ class NodeWorkers:
                 self.actions.append(ToWorker(worker_id, msg.Preview(view=self._view, open_ranks=self._open_ranks)))
             case msg.IsMain():
                 worker.is_main = True
-                self._main = worker_id
+                self._succession.main = worker_id
                 self._tell_successor()
                 self.report_is_due = True
             case msg.NoSuccessor():
                 self.give_up_successor()
             case msg.Join():
                 worker.join = message
-                if (
-                    self._awaited_successor is not None
-                    and worker.local_rank == self._awaited_successor.local_rank
-                    and not worker.is_main
-                ):
+                if self._succession.reserves(worker.local_rank) and not worker.is_main:
                     self.give_up_successor()
                 self._on_ready(now, worker)
                 self.report_is_due = True
@@ -237,8 +188,8 @@ class NodeWorkers:
             case msg.Depart():
                 self._record_planned_end(worker, message.fate)
                 if message.fate is not msg.Fate.FINISHED:
-                    self._await_successor_of(now, worker)
-                if message.replace and not self._is_kept_for_successor(worker.local_rank):
+                    self._succession.note_end(now, worker)
+                if message.replace and not self._succession.reserves(worker.local_rank):
                     self._activate_spare(now, worker.local_rank)
             case msg.Failed(bars_place=True):
                 worker.error = message.error[:EVIDENCE_MAX]
@@ -297,7 +248,7 @@ class NodeWorkers:
         """Handle a sign that a worker has died. `how` says how its process ends, such as SIGKILL, if that is known."""
         worker = self._workers.get(worker_id)
         if worker is None:
-            self._starting.pop(worker_id, None)
+            self._starting.forget(worker_id)
             return
         self._on_death(now, worker, how or str(evidence), kill=evidence not in (Evidence.EXIT, Evidence.LAUNCHER))
 
@@ -330,66 +281,22 @@ class NodeWorkers:
             self._fates[worker.worker_id] = msg.Fate.LOST
             self._evidence[worker.worker_id] = evidence
         self.report_is_due = True
-        self._await_successor_of(now, worker)
-        if worker.join is not None and not (worker.is_main or self._is_kept_for_successor(worker.local_rank)):
+        self._succession.note_end(now, worker)
+        if worker.join is not None and not (worker.is_main or self._succession.reserves(worker.local_rank)):
             self._activate_spare(now, worker.local_rank)
-
-    def _await_successor_of(self, now: float, worker: Worker) -> None:
-        """If the ended worker was the main one, which writes the logs, reserve its local rank for a new process.
-
-        This must happen before any view tells of the end, as a spare would take the rank at once.
-        """
-        if worker.is_main and worker.rank >= 0:
-            self._awaited_successor = _AwaitedSuccessor(worker.worker_id, worker.local_rank, now)
-
-    def _is_kept_for_successor(self, local_rank: int) -> bool:
-        """Return whether this local rank is reserved for the process that replaces the ended main worker."""
-        return self._awaited_successor is not None and self._awaited_successor.local_rank == local_rank
 
     def give_up_successor(self) -> None:
         """Report that this node won't start the main worker's successor, so that nobody waits for it."""
-        if self._awaited_successor is not None:
-            self._no_successor_for = self._awaited_successor.main
-            self._awaited_successor = None
-            self.report_is_due = True
-
-    def _follow_succession(self, now: float, view: View) -> None:
-        """Store the new membership view, and note whether this node is to start the main worker's successor.
-
-        The main worker is the one that writes the script's logs. No spare can replace it, as its successor must run the
-        script from the first line.
-        """
-        self._view = view
-        successor = view.successor
-        if (
-            successor is None
-            and self._awaited_successor is not None
-            and view.member(self._awaited_successor.main) is None
-        ):
-            self._awaited_successor = None
-        elif successor is not None and view.main != self._no_successor_for:
-            # The successor takes this worker's local rank, so it starts here if that worker is a local one.
-            replaced_worker = self._workers.get(successor.replaces) or self._dead.get(successor.replaces)
-            if replaced_worker is not None and (
-                self._awaited_successor is None or self._awaited_successor.main != view.main
-            ):
-                self._awaited_successor = _AwaitedSuccessor(view.main, replaced_worker.local_rank, now)
-        self._tell_successor()
+        self.report_is_due |= self._succession.give_up()
 
     def _tell_successor(self) -> None:
         """Send the newest view to the local main worker, if that has not joined yet, and so gets no views otherwise.
 
         A successor, the process that replaces an ended main worker, gets it only once the view shows that end.
         """
-        view = self._view
-        worker = self._workers.get(self._main)
-        is_view_stale = (
-            view is not None
-            and self._awaited_successor is not None
-            and view.member(self._awaited_successor.main) is not None
-        )
-        if worker is not None and worker.join is None and not is_view_stale:
-            self.actions.append(ToWorker(worker.worker_id, msg.Succession(view=view)))
+        worker = self._workers.get(self._succession.main)
+        if worker is not None and worker.join is None and not self._succession.is_ahead_of(self._view):
+            self.actions.append(ToWorker(worker.worker_id, msg.Succession(view=self._view)))
 
     def _activate_spare(self, now: float, local_rank: int) -> None:
         """Give the local rank of an ended worker to an idle spare, if there is one and the rank isn't barred."""
@@ -435,7 +342,7 @@ class NodeWorkers:
         """Begin to supervise a process that the launcher has started, until it connects."""
         self.is_launching = False
         if worker_id not in self._workers:
-            self._starting[worker_id] = _StartingProcess(pid, since=now, running_at=now)
+            self._starting.add(now, worker_id, pid)
 
     def set_retired(self, local_ranks: frozenset[int]) -> None:
         """Record the local ranks for which the launcher starts no further process.
@@ -526,7 +433,9 @@ class NodeWorkers:
                 reason = f"view {view.epoch} does not contain it: {view.reason}"
                 self.turn_away(now, msg.Turned(turn=msg.Turn.FENCED, reason=reason, worker_id=worker.worker_id))
         self._mark_interrupted(view)
-        self._follow_succession(now, view)
+        self._view = view
+        self._succession.follow(now, view, self._workers, self._dead)
+        self._tell_successor()
         members = set(view.worker_ids())
         if self._node_as_member is not None and self._node_as_member.worker_id in members:
             self._node_as_member = replace(self._node_as_member, member=True)
@@ -599,37 +508,17 @@ class NodeWorkers:
         for worker in self._workers.values():
             worker.heard_at = now
             worker.progressed_at = now
-        for start in self._starting.values():
-            start.running_at = now
+        self._starting.resumed(now)
 
     def tick(self, now: float) -> None:
         """Check the timeouts of all workers, of starting processes, and of the main worker's awaited successor."""
         for worker in list(self._workers.values()):
             self._check_worker(now, worker)
-        for worker_id, start in self._starting.items():
-            self._check_start(now, worker_id, start)
-        is_overdue = (
-            self._awaited_successor is not None and now - self._awaited_successor.since >= self.timeouts.start_timeout_s
-        )
-        if is_overdue and self._main not in self._workers:  # one that has connected has its own timeouts
+        self.actions += self._starting.check(now, self.timeouts, self.is_stopped)
+        is_overdue = self._succession.is_overdue(now, self.timeouts.start_timeout_s)
+        if is_overdue and self._succession.main not in self._workers:  # one that has connected has its own timeouts
             self.give_up_successor()
         self.report_is_due |= self._num_starting != self._reported_num_starting
-
-    def _check_start(self, now: float, worker_id: str, process: _StartingProcess) -> None:
-        """Kill a process that has not connected yet if it stays stopped or exceeds the start timeout.
-
-        It needs no heartbeats, as it may import for minutes.
-        """
-        if not self.is_stopped(process.pid):
-            process.running_at = now
-        is_late = now - process.since >= self.timeouts.start_timeout_s
-        if not process.killed and (is_late or now - process.running_at >= self.timeouts.suspicion_s):
-            process.killed = True
-            why = str(Evidence.NEVER_JOINED if is_late else Evidence.STOPPED)
-            self.actions += [
-                Kill(process.pid),
-                RecordEvent(Death, worker_id=worker_id, rank=-1, pid=process.pid, evidence=why),
-            ]
 
     def _check_worker(self, now: float, worker: Worker) -> None:
         """Check one worker's timeouts, and kill it or warn about it if it is stopped, silent, late or hung.

@@ -19,10 +19,11 @@ from elaswave.base.limits import raise_open_files_limit
 from elaswave.base.log import agent_log
 from elaswave.base.topology import View
 from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.node.actions import Kill, MarkInterrupted, ToWorker
 from elaswave.control.node.core import Action, CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
 from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.hangs import SaveStacks
-from elaswave.control.node.workers import Kill, MarkInterrupted, NodeWorkers, ToWorker
+from elaswave.control.node.workers import NodeWorkers
 from elaswave.control.primary.actions import Published, RecordEvent, Warn
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import NODES_MAX, Failed, Fate, Join, NodeEntry, Terms, WorkerRecord

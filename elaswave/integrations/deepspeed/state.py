@@ -212,9 +212,10 @@ class LayoutSnapshots:
         copy = self.own_shard if shard == self.rank else self.exchange.copies[shard]
         return Part(ranges=self.layout.ranges(shard), tensors=copy.state(version).tensors)
 
-    def own_digest(self, slot: ShardSlot) -> int:
-        """Return the digest of this worker's shard, in the version that `slot` holds."""
-        return digest(self.layout.ranges(self.rank), slot.tensors)
+    def total_digest(self, slot: ShardSlot, group: Group) -> int:
+        """Return the digest of the whole state, of which `slot` holds this worker's shard. Collective."""
+        rows = gather_rows(group, [signed(digest(self.layout.ranges(self.rank), slot.tensors))])
+        return combine(unsigned(row[0]) for row in rows)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -289,7 +290,7 @@ def fetch_shard(
     slot = new.own_shard.other_slot
     target = Part(ranges=new.layout.ranges(new.rank), tensors=slot.tensors)
     Remap(group, plan, sources, target, kinds=newest.kinds).start().finish()
-    total = combine(unsigned(row[0]) for row in gather_rows(group, [signed(new.own_digest(slot))]))
+    total = new.total_digest(slot, group)
     if newest.digest not in (None, total):
         raise CorruptState(
             f"step {newest.version} was committed with digest {newest.digest}, but restored with {total}"
@@ -355,8 +356,7 @@ class EngineState:
         if is_first:  # there is no earlier version to go back to, so the step counts only with its snapshots
             self.send_copies(step)
             self.wait_for_copies()
-        rows = gather_rows(group, [signed(snapshots.own_digest(slot))])
-        snapshots.digests[step] = combine(unsigned(row[0]) for row in rows)
+        snapshots.digests[step] = snapshots.total_digest(slot, group)
         for stored in (snapshots.scalars, snapshots.digests, self._buffers):
             stored.pop(step - 2, None)  # only the last two steps are kept
         return snapshots.digests[step]

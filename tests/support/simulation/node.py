@@ -11,9 +11,10 @@ from support.simulation.network import End
 from support.simulation.worker import SimWorker
 
 from elaswave.control.detector import Evidence
+from elaswave.control.node.actions import Kill, ToWorker
 from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
 from elaswave.control.node.failover import Dial, Failover
-from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
+from elaswave.control.node.workers import NodeWorkers
 from elaswave.control.primary.actions import Published, RecordEvent
 from elaswave.control.protocol.messages import (
     NODES_MAX,

@@ -9,7 +9,8 @@ import pytest
 from elaswave.base.life_mutex import DeathWatch, LifeMutex
 from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Timeouts
-from elaswave.control.node.workers import MarkInterrupted, NodeWorkers
+from elaswave.control.node.actions import MarkInterrupted
+from elaswave.control.node.workers import NodeWorkers
 from elaswave.core.views import first_interrupting
 
 

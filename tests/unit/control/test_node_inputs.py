@@ -6,9 +6,10 @@ import pytest
 from support.messages import entry, view
 
 from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.node.actions import Kill, MarkInterrupted, ToPrimary, ToWorker
 from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, WatchNode
 from elaswave.control.node.failover import Dial, Failover
-from elaswave.control.node.workers import Kill, MarkInterrupted, NodeWorkers, ToPrimary, ToWorker
+from elaswave.control.node.workers import NodeWorkers
 from elaswave.control.primary.actions import Published, RecordEvent
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol import messages as msg

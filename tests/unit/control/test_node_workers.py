@@ -7,8 +7,9 @@ import pytest
 
 from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import AWAITED_S, Evidence, Timeouts
+from elaswave.control.node.actions import Kill, ToPrimary, ToWorker
 from elaswave.control.node.hangs import SaveStacks
-from elaswave.control.node.workers import DEAD_MAX, FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
+from elaswave.control.node.workers import DEAD_MAX, FENCE_GRACE_S, NodeWorkers
 from elaswave.control.primary.actions import RecordEvent, Warn
 from elaswave.control.protocol.messages import (
     AFTER_TRAINING,

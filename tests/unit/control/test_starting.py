@@ -1,7 +1,8 @@
 """Processes that never introduce themselves are given up: once, and neither too early nor for the node's own pause."""
 
 from elaswave.control.detector import Evidence, Timeouts
-from elaswave.control.node.workers import Kill, NodeWorkers
+from elaswave.control.node.actions import Kill
+from elaswave.control.node.workers import NodeWorkers
 from elaswave.control.protocol.messages import WorkerHello
 
 TIMEOUTS = Timeouts(heartbeat_s=0.2, suspicion_s=2.0, start_timeout_s=10.0)

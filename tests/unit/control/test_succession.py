@@ -4,7 +4,8 @@ from dataclasses import replace
 
 from elaswave.base.topology import Successor, View, ViewMember
 from elaswave.control.detector import Evidence, NodeLiveness, Timeouts
-from elaswave.control.node.workers import NodeWorkers, ToWorker
+from elaswave.control.node.actions import ToWorker
+from elaswave.control.node.workers import NodeWorkers
 from elaswave.control.primary.membership import MembershipState, NodeState, next_view
 from elaswave.control.protocol import messages as msg
 from elaswave.launch import mailbox
@@ -114,7 +115,7 @@ def test_when_its_node_is_gone_the_last_member_makes_room_and_the_last_survivor_
 
 def test_a_worker_that_asks_after_it_has_joined_gets_a_successor_even_if_it_fails_at_once():
     job = Job("a", "b")
-    job.nodes["a"]._main = ""
+    job.nodes["a"]._succession.main = ""
     job.view = replace(job.view, main="")
     job.send("b0", msg.IsMain())
     job.kill("b0")

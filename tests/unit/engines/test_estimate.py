@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from elaswave.engines.estimate import Cost, JobSize, after_loss, ddp, fits, fsdp, replicated, sharded, workers_needed
+from elaswave.engines.estimate import Cost, after_loss, ddp, fits, fsdp, replicated, sharded, workers_needed
+from elaswave.engines.job_size import JobSize
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.engines.sharded.memory.estimates import PEER_BYTES
 from elaswave.engines.sharded.snapshots.copy_routes import copy_routes

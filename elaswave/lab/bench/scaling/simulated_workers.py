@@ -24,8 +24,8 @@ from pathlib import Path
 
 from elaswave.base.clock import Deadline
 from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.node.actions import Kill, ToWorker
 from elaswave.control.node.core import Action, NodeCore, ToPeer
-from elaswave.control.node.workers import Kill, ToWorker
 from elaswave.control.protocol import messages as msg
 from elaswave.control.service import tcp
 from elaswave.control.service.node import NodeService
