@@ -93,6 +93,7 @@ class Job(PipelineJob):
     def __init__(self, member: Member) -> None:
         super().__init__(member)
         self._outside_training = OutsideTraining(member)
+        self._supply_ranks: Callable[[Loop], object] = lambda _: None  # the add-on sets it for a framework's job
 
     @property
     def device(self) -> "torch.device":
@@ -233,6 +234,7 @@ class Job(PipelineJob):
             raise ConfigError("batches_per_step", batches_per_step, "give at least 1")
         if not isinstance(after, Mapping) and after < 0:
             raise ConfigError("after", after, "give the number of steps that are done")
+        self._supply_ranks(loop)
         loop.engine.free_gathered_weights()
         sizes = {"batches_per_step": batches_per_step, "epochs": epochs, "steps": steps}
         return loop.steps(loader, **sizes, after=after, epoch=epoch, limit=limit)
@@ -253,7 +255,7 @@ class Job(PipelineJob):
             raise ConfigError(
                 "job.resume_epoch", f"training loop {loop.status.index + 1}", "call it before the first loop"
             )
-        from elaswave.script.loop.checkpoints.saver import loop_to_resume
+        from elaswave.script.loop.checkpoints.resume import loop_to_resume
 
         loop.status.first_index = self.on_main(lambda: loop_to_resume(loop))  # new workers begin with the same loop
         loop.status.has_skipped_epochs = loop.status.first_index > 0

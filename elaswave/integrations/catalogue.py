@@ -13,6 +13,7 @@ ADD_ON = AddOn(
     parts={
         "elastic classes": "elaswave.integrations.unedited.frameworks",
         "first use": "elaswave.integrations.unedited.first_use",
+        "ranks": "elaswave.integrations.ranks.ranks",
         "trial's probe": "elaswave.integrations.trial.probe",
         "trial": "elaswave.integrations.doctor.script",
     },

@@ -6,8 +6,9 @@ import pretend
 import torch
 
 from elaswave.base.device_copies import finish_reads
+from elaswave.script.variables.capture.records import RankValues
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.own_values import OwnValues, RankValues
+from elaswave.script.variables.own_values import OwnValues
 
 DEVICE = torch.device("pretend", 0)
 

@@ -33,7 +33,7 @@ def test_a_survivor_and_a_newcomer_that_is_not_ready_receive_next_to_nothing():
         )
         config = Config.model_validate({"training": {"denormals": "keep"}})
         admission._member = SimpleNamespace(world=lambda: world, config=config, set_config=lambda _: None)
-        admission._pass_state([2])
+        admission.pass_state([2])
         world.barrier()
         return [sum(received), [torch.equal(state["weights"], WEIGHTS) for state in adopted]]
 

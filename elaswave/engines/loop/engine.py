@@ -14,7 +14,7 @@ from elaswave.engines.loop.memory import check_fit
 from elaswave.engines.loop.weight_digests import WeightDigests
 from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.checkpoints.saver import StateSaver
-from elaswave.script.loop.checkpoints.state import load_state, state_of
+from elaswave.script.loop.checkpoints.state import load_state, script_state_of, state_of
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.gradients.sums import Gradients
 from elaswave.script.loop.steps.assignment import BatchAssignment
@@ -39,10 +39,10 @@ class ReplicatedEngine(LoopEngine):
         """Give the training loop its batch assignment, gradient accumulation and checkpoint writer."""
         super().__init__(member, KeptObjects())
         loop = self.loop
-        loop.assignment = BatchAssignment(loop.workers, loop.ranks)
+        loop.assignment = BatchAssignment(loop.workers, lambda: loop.status.main_id)
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)
-        loop.checkpointing.saver = StateSaver(
-            member, loop.kept, lambda: loop.checkpointing.last_step.for_checkpoint(self.state_to_send())
+        loop.saver = StateSaver(
+            member, loop.kept, lambda: loop.ranks.checkpoint_of(self.state_to_send(), lambda: script_state_of(loop))
         )
         self._holders: list[OptimizerStateHolders] = []
         self._weight_digests: WeightDigests | None = None

@@ -61,7 +61,7 @@ class ShardedCore(LoopEngine):
         self.failure_site = FailureSite()
         self.save_together: Callable[[], str] | None = None
         self.syncs_within_batch = set[Any]()
-        self.rounds = RoundAssignment(self.loop.workers, self.loop.ranks)
+        self.rounds = RoundAssignment(self.loop.workers, lambda: self.loop.status.main_id)
 
     def broadcast_common_state(self, *, source: int, loads: bool, start: int = 0) -> None:
         """Broadcast the registered objects' state dicts from rank `source`, without sharded tensors. Collective.

@@ -48,9 +48,9 @@ from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.run.run_folder import fix_places
 from elaswave.script.loop.checkpoints.state import adopt_position
 from elaswave.script.loop.engine import LoopEngine
+from elaswave.script.loop.engine_hooks import SideReport
 from elaswave.script.loop.kind import Driver
-from elaswave.script.loop.steps.reduction import SideReport
-from elaswave.script.loop.steps.step import Step
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.state.numerics.digests import Digests
 
 Result = TypeVar("Result")
@@ -79,7 +79,7 @@ class ShardedEngine(ShardedTraining):
         self.recovery = Recovery(self, groups, memory_check, self.restorer, swap, self.state_loader, weights)
         self.loop.gradients = self.gradients
         self.loop.assignment = self.rounds
-        self.loop.checkpointing.saver = ShardSaver(self, groups)
+        self.loop.saver = ShardSaver(self, groups)
         self._keep_calls: list[tuple[Any, int | None]] = []  # repeated on another engine if that takes over
         self._first_step = 0  # the first step that this worker computes in the current loop
         self._num_step_retries = 0  # how often failures have interrupted the next step
@@ -191,7 +191,7 @@ class ShardedEngine(ShardedTraining):
 
     # -- the course of a step ----------------------------------------------------------------------------------
 
-    def before_step(self, step: Step) -> None:
+    def before_step(self, step: StepState) -> None:
         """Prepare for a step's code: unless it is replayed, save the script's variables so that it can be repeated."""
         self.has_begun = True  # also in a replay, where torch's process group answers alone
         self.failure_site.needs_all_ranks = False  # the script may keep an evaluation's iterator
@@ -281,7 +281,7 @@ class ShardedEngine(ShardedTraining):
             except PeerLost:
                 loop.status.step_is_abandoned = True
         if loop.status.step_is_abandoned:
-            can_repeat = loop.ranks.sharded.note_interruption(step, was_left=was_left) and not was_left
+            can_repeat = loop.ranks.sharded.note_interruption(step.number, was_left=was_left) and not was_left
             # No standby joins a framework's step: it would inherit counters that the interrupted step has advanced.
             with self.standby_swap.possible_in(
                 step if can_repeat and loop.status.kind.driver is not Driver.FRAMEWORK else None

@@ -9,9 +9,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from elaswave.engines.selection import loop_for_kept_models
+from elaswave.integrations.ranks.rank_snapshots import Meeting
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.job import Job, loop_of
 from elaswave.script.data.seeds import AFTER_BATCHES, EVALUATION
-from elaswave.script.loop.ranks.rank_snapshots import Meeting
 from elaswave.script.replay.replay import ReplayKind
 
 
@@ -33,7 +34,7 @@ def has_begun_with_all(job: Job) -> bool:
 def has_caught_up(job: Job) -> bool:
     """Return whether this worker is where the others are. A replacement joins if they wait for it at this place."""
     loop = loop_of(job)
-    return (loop.replay.is_following and loop.ranks.catch_up.join_here()) or not loop.is_catching_up
+    return (loop.replay.is_following and loop.ranks.join_here()) or not loop.is_catching_up
 
 
 def evaluate_once(
@@ -48,13 +49,13 @@ def evaluate_once(
     loop = loop_of(job)
     replay = loop.replay
     if not has_caught_up(job) and replay.is_following:
-        loop.ranks.catch_up.pass_meeting(Meeting.EVALUATION)
+        ranks_of(loop).catch_up.pass_meeting(Meeting.EVALUATION)
         result = replay.decode(replay.take(ReplayKind.EVALUATION))
         loop.status.num_evaluations += 1
         replay.resume()
     else:
-        with loop.ranks.unrecorded_wait():
-            result = loop.ranks.evaluate(evaluate, undo)
+        with loop.ranks.noting_shrinking(), loop.replay.unrecorded():
+            result = ranks_of(loop).evaluate(evaluate, undo)
         replay.record(ReplayKind.EVALUATION, lambda: replay.encode(result, bytes_max))
     loop.seed_generators(loop.member.step, EVALUATION, loop.status.num_evaluations, AFTER_BATCHES)
     return result
@@ -66,7 +67,7 @@ def logged(job: Job, compute: Callable[[], Any], stand_in: Callable[[], object])
     A replacement can't repeat `compute` alone. It runs `stand_in`, a local substitute, for its side effects, and gets
     the recorded result. Any other worker that is replaying gets None.
     """
-    ranks = loop_of(job).ranks
+    ranks = ranks_of(loop_of(job))
     if ranks.catch_up.is_past_safe_point:
         stand_in()
         return ranks.catch_up.take_logged()
@@ -80,7 +81,7 @@ def logged(job: Job, compute: Callable[[], Any], stand_in: Callable[[], object])
 
 def logged_norm(job: Job, computed: Any) -> Any:
     """Return the norm of the step's gradients, which a rank's replacement can't compute again."""
-    return loop_of(job).ranks.logged_norm("a framework", computed)
+    return ranks_of(loop_of(job)).logged_norm("a framework", computed)
 
 
 def hold(job: Job, name: str, values: dict[str, Any]) -> None:
@@ -93,7 +94,7 @@ def capture_before_loop(job: Job) -> Callable[[], None]:
 
     This is for a rank's work before the first loop, which a standby does as another rank.
     """
-    values = loop_for_kept_models(job).script.own_values
+    values = ranks_of(loop_for_kept_models(job)).own_values
     values.begin()
     return values.renew_baseline
 

@@ -9,9 +9,10 @@ from torch import nn
 
 from elaswave.core.folder_trial import TrialFolder
 from elaswave.errors import ElasWaveError
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.job import Job, loop_of
 from elaswave.script.loop.checkpoints.position import Position, go_on, position_for_framework
-from elaswave.script.loop.checkpoints.saver import marks_for_shapes
+from elaswave.script.loop.checkpoints.resume import marks_for_shapes
 from elaswave.script.loop.kind import BY_RANK_KEY
 from elaswave.state.checkpoint import folders
 
@@ -74,12 +75,12 @@ def own_folder(job: Job, folder: str | os.PathLike[str], file_pattern: str = "",
 
 def keep_last_state(job: Job, kept_object: Any) -> None:
     """Let later checkpoints have a kept object's present state, as what follows the last step runs again."""
-    loop_of(job).checkpointing.last_step.keep_object(kept_object)
+    ranks_of(loop_of(job)).last_step.keep_object(kept_object)
 
 
 def keep_trained_weights(job: Job) -> None:
     """Copy the weights of a finished training before others are loaded, so that the job can still restart."""
-    loop_of(job).checkpointing.last_step.keep_weights()
+    ranks_of(loop_of(job)).last_step.keep_weights()
 
 
 def confirm_owner(job: Job) -> None:

@@ -17,12 +17,13 @@ from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.vantage import Vantage
+from elaswave.integrations.ranks.collectives.passes import Combine
+from elaswave.integrations.ranks.missing_rank_guard import lacks_batches, lacks_rank
+from elaswave.integrations.ranks.ranks import last_ranks, ranks_of
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.status import this_worker
-from elaswave.script.loop.collectives.missing_rank_guard import lacks_batches, lacks_rank
-from elaswave.script.loop.collectives.passes import Combine
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
@@ -152,10 +153,10 @@ class Collectives:
         assert loop is not None
         if loop.status.is_computing and not loop.is_catching_up:
             if is_of_script:
-                loop.collectives.note_script_call(call)
+                ranks_of(loop).collectives.note_script_call(call)
             exchange.check_storable(call, value)
             values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self._world.size, combine)
-            if is_of_script and loop.collectives.is_between_batches and not loop.script.will_put_back:
+            if is_of_script and ranks_of(loop).collectives.is_between_batches and not loop.script.will_put_back:
                 # With all workers, values are lacking only in a pass that a failure has hit, or that is repeated.
                 is_complete = values is not None or len(loop.workers.ids) == self._world.size
                 self._review(call, [value], is_complete=is_complete)
@@ -174,8 +175,10 @@ class Collectives:
         and its line.
         """
         loop = self._world.loop
+        ranks = None if loop is None else ranks_of(loop)
         if loop is None and self._world.interim_membership is not None:
             loop = main_tasks.last_loop()
+            ranks = last_ranks()
         settings = elasticity_of({}, os.environ) if loop is None else loop.member.config.elasticity
         is_of_share = self.is_in_share and (is_complete or not self.has_divided_loop)
         if settings.rank_stand_ins or is_of_share or self._is_catching_up:
@@ -184,12 +187,12 @@ class Collectives:
         caller = calling_frame()
         if caller is not None and is_framework(caller) and (is_complete or exchange.are_equal(values)):
             return
-        if loop is not None and (step := loop.ranks.steering.last_complete_step) is not None:
+        if ranks is not None and (step := ranks.steering.last_complete_step) is not None:
             raise lacks_batches(call, step)
         if not is_complete:
             raise lacks_rank(call, self._world.size)
-        if loop is not None and (loop.member.has_committed_step or loop.status.is_in_step):
-            loop.ranks.steering.note_collective(call)
+        if loop and ranks and (loop.member.has_committed_step or loop.status.is_in_step):
+            ranks.steering.note_collective(call)
 
     @property
     def _is_catching_up(self) -> bool:

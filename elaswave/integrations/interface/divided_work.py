@@ -21,6 +21,7 @@ from elaswave.integrations.interface.callers import describe_call, is_relay
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.script_evaluations import ScriptEvaluations
 from elaswave.integrations.interface.world import World
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
@@ -125,11 +126,11 @@ def _is_part_repeated(world: World) -> bool:
     """
     loop = world.loop
     if world.place is ScriptRegion.BATCH:
-        is_in_work = loop is None or world.imitated is not None or not loop.collectives.is_between_batches
+        is_in_work = loop is None or world.imitated is not None or not ranks_of(loop).collectives.is_between_batches
         return is_in_work or world.has_real_ranks
     if loop is None or not loop.ranks.are_several or world.place is not ScriptRegion.OUTSIDE:
         return False
-    loop.ranks.begin_evaluation()
+    ranks_of(loop).begin_evaluation()
     return True
 
 

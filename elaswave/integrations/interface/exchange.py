@@ -35,14 +35,15 @@ from elaswave.core.joining import wait_for_local_rank
 from elaswave.errors import ConfigError, DeadlineExceeded, NotElastic, PeerLost
 from elaswave.integrations.interface.callers import calling_frame, describe_call
 from elaswave.integrations.interface.reductions import in_slices
+from elaswave.integrations.ranks.collectives.passes import Combine
+from elaswave.integrations.ranks.last_step import restart_from_last_step
+from elaswave.integrations.ranks.ranks import last_ranks, ranks_of
 from elaswave.job import Job
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.node_client import given_local_rank, rank_variables
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
-from elaswave.script.loop.checkpoints.last_step import restart_from_last_step
-from elaswave.script.loop.collectives.passes import Combine
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_restart import main_restart
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
@@ -141,7 +142,7 @@ def were_others_divided(loop: Loop) -> bool:
     event = loop.replay.peek(takes_pending=True)
     if event is not None and event.kind == ReplayKind.COLLECTIVE:
         return isinstance(event.values, dict)
-    return loop.ranks.are_several or loop.ranks.sharded.had_all
+    return loop.ranks.are_several or ranks_of(loop).sharded.had_all
 
 
 def was_loop_divided(loop: Loop) -> bool:
@@ -188,7 +189,7 @@ def in_training(
     replay = loop.replay
     workers = loop.workers
     loop.close_left_step()
-    ranks = loop.ranks
+    ranks = ranks_of(loop)
     if replay.is_following and not ranks.catch_up.join_here(value):
         entry = replay.take(ReplayKind.COLLECTIVE)
         recorded = replay.decode(entry[DIVIDED] if isinstance(entry, dict) else entry)
@@ -471,7 +472,8 @@ def restart_after_training(membership: InterimMembership, call: str) -> None:
     def gather(value: Any) -> list[Any]:
         return [*map(json.loads, main_tasks.meetings(membership).gather("a restart", json.dumps(value).encode()))]
 
-    restart_from_last_step(main_tasks.last_loop(), NEEDS_RANK.format(call=call), gather)
+    ranks = last_ranks()
+    restart_from_last_step(None if ranks is None else ranks.last_step, NEEDS_RANK.format(call=call), gather)
 
 
 def offer_after_training(membership: InterimMembership, rank: int, parts: list[Any]) -> Values:

@@ -10,6 +10,7 @@ from torch import nn
 
 from elaswave.config import Config
 from elaswave.engines.selection import loop_for_kept_models
+from elaswave.integrations.ranks.ranks import supply_ranks
 from elaswave.job import Job, loop_of
 from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.main_worker.trackers import Trackers
@@ -52,6 +53,7 @@ def follow_framework(
         replays_batches: whether a replayed step needs its batches.
         runs_ahead: whether the step before an interrupted one may be offered again, too; see docs/sharded.md.
     """
+    supply_ranks(job)
     loop = loop_of(job)
     loop.status.kind = kind
     loop.adapter.after_handover = after_handover

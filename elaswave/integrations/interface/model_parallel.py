@@ -3,7 +3,8 @@
 from typing import Any
 
 from elaswave.integrations.interface import exchange
-from elaswave.script.loop.collectives.passes import Combine
+from elaswave.integrations.ranks.collectives.passes import Combine
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.script.loop.loop import Loop
 from elaswave.state import states
 
@@ -26,7 +27,7 @@ def meet_in_batch(loop: Loop, size: int) -> bool:
     if partners > 1:
         engine: Any = loop.engine
         engine.collectives.launch_posted()
-    return loop.collectives.meet(size // partners)
+    return ranks_of(loop).collectives.meet(size // partners)
 
 
 def gather_in_batch(loop: Loop, call: str, value: Any, size: int, combine: Combine | None) -> list[Any] | None:
@@ -36,11 +37,11 @@ def gather_in_batch(loop: Loop, call: str, value: Any, size: int, combine: Combi
     """
     partners = loop.assignment.partners
     if partners == 1:
-        return loop.collectives.gather(call, value, size, combine)
+        return ranks_of(loop).collectives.gather(call, value, size, combine)
     engine: Any = loop.engine
     engine.collectives.launch_posted()
     own_group_values = engine.collectives.communicate(
         lambda: states.all_gather(engine.collectives.group_along("partners"), value, loop.member.device)
     )
-    by_group = loop.collectives.gather(call, own_group_values or [value] * partners, size // partners)
+    by_group = ranks_of(loop).collectives.gather(call, own_group_values or [value] * partners, size // partners)
     return by_group and [part for group_values in by_group for part in group_values]

@@ -26,11 +26,11 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.integrations.interface import catching_up, checkpointing, data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, role, world
+from elaswave.integrations.ranks.rank_data import RankData, rank_data_of
+from elaswave.integrations.ranks.rank_loaders import compared
 from elaswave.launch.worker import arrival
 from elaswave.script.data.order import length_of
 from elaswave.script.data.own_iteration import has_own_iteration, without_own_iteration
-from elaswave.script.data.rank_data import RankData, rank_data_of
-from elaswave.script.data.rank_loaders import compared
 from elaswave.script.data.seeds import generators_of
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, SavedStates, restoring
 

@@ -45,9 +45,9 @@ from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.reductions import SLICE_ELEMENTS, in_slices, reduced, reduction_of
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.integrations.interface.world import World
+from elaswave.integrations.ranks.collectives.passes import Combine, copy_of
 from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.script.assigned import assigned
-from elaswave.script.loop.collectives.passes import Combine, copy_of
 from elaswave.state import states
 
 RANK_GROUP = Patch(

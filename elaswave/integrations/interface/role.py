@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from elaswave.base.log import Notices, log
 from elaswave.core.interim import interim_membership
 from elaswave.errors import ConfigError
+from elaswave.integrations.ranks.ranks import supply_ranks
 from elaswave.job import Job
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
@@ -38,13 +39,15 @@ class Role:
         self._notices = Notices(log)
 
     def follow_job(self, job: Job, on_takeover: Callable[[], None] | None = None) -> None:
-        """Let a job decide this worker's role, also after its training. Both arguments are held only weakly.
+        """Let a job decide this worker's role, also after its training, and give its loop the framework's ranks.
 
-        `on_takeover` is a method, which is called once, when this worker becomes the main one.
+        `on_takeover` is a method, which is called once, when this worker becomes the main one. Both arguments are held
+        only weakly.
         """
         self.is_main()
         if job.member.interim_membership is not None and not job.member.has_finished:
             self._is_main = job.member.starts_as_main
+        supply_ranks(job)
         self._job = weakref.ref(job)
         self._on_takeover = (lambda: None) if on_takeover is None else weakref.WeakMethod(on_takeover)
 

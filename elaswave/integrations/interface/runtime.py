@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from elaswave.config import Config, Elasticity, ScriptState
 from elaswave.errors import PeerLost
 from elaswave.integrations.interface.checkpointing import advise
+from elaswave.integrations.ranks.ranks import ranks_of, supply_ranks
+from elaswave.integrations.ranks.steps.round_hooks import END_OF_ROUND
+from elaswave.integrations.ranks.steps.step import of_ranks
 from elaswave.job import Job, join, loop_of
 from elaswave.launch.unedited import marks
 from elaswave.script.data.seeds import BEFORE_BATCHES
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.steps.round_hooks import END_OF_ROUND, RoundHooks
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.replay.shortcuts import give_zero_gradients
 from elaswave.script.variables.undo import is_plain
@@ -73,12 +75,13 @@ class Runtime:
         The framework calls its hooks there. All workers get equally many pauses, whichever batches they compute.
         The `options` are those of `RoundHooks`.
         """
-        step._round_hooks = RoundHooks(self._loop, step, **options)
+        of_ranks(step)._pause_between_rounds(**options)
 
     def opening_round(self, step: Step, *, has_hooks: bool) -> AbstractContextManager[None]:
         """Return the context for hooks that come once in a round, after the step has yielded its first batch."""
-        assert step._round_hooks is not None
-        return step._round_hooks.opening_round(has_hooks=has_hooks)
+        hooks = of_ranks(step)._round_hooks
+        assert hooks is not None
+        return hooks.opening_round(has_hooks=has_hooks)
 
     def is_pause(self, batch: Any) -> bool:
         return batch is END_OF_ROUND
@@ -99,19 +102,19 @@ class Runtime:
         Returns a mapping from each batch's number to its JSON value of `count_of`, which is filled in before the first
         batch is computed.
         """
-        return step._count_first(count_of)
+        return of_ranks(step)._count_first(count_of)
 
     def load_ahead(self, step: Step) -> Callable[[int], Any]:
         """Load this worker's batches of a step for work that all workers do before they compute any.
 
         Returns a function that gives any batch of the step by its number, also one that only fills the last round.
         """
-        return step._load_ahead()
+        return of_ranks(step)._load_ahead()
 
     @property
     def is_in_filler(self) -> bool:
         """Whether the present batch only fills an epoch's last round, so that its loss must count as nothing."""
-        return self._loop.collectives.is_in_filler
+        return ranks_of(self._loop).collectives.is_in_filler
 
     @property
     def is_own_batch(self) -> bool:
@@ -123,16 +126,16 @@ class Runtime:
         loop = self._loop
         is_check = loop.ranks.are_own and loop.status.is_computing and not (loop.replay.is_on or self.is_own_batch)
         number = loop.assignment.first_left if is_check else None
-        return NO_BATCH if number is None else copy.deepcopy(step._any_loaded(number))
+        return NO_BATCH if number is None else copy.deepcopy(of_ranks(step)._any_loaded(number))
 
     @property
     def only_gathers_values(self) -> bool:
         """Whether the present batch is computed only to find what it gives to its collectives, if it calls any."""
-        return self._loop.collectives.only_gathers_values
+        return ranks_of(self._loop).collectives.only_gathers_values
 
     def cut_batch_short(self) -> bool:
         """Return whether to leave out the rest of a batch that `only_gathers_values`; ask before its backward."""
-        return self._loop.collectives.cut_short()
+        return ranks_of(self._loop).collectives.cut_short()
 
     def skip_replayed_batch(self) -> bool:
         """Return whether this is a replay, and if so give the present batch gradients of zero."""
@@ -167,6 +170,7 @@ class ShardedRuntime(Runtime):
         runtime = cls(join(Config(elasticity=Elasticity(script_state=ScriptState.EXPLICIT), **config)))
         advise(runtime.job, f"Start the job again: it resumes from {framework}'s newest checkpoint")
         runtime.job.mesh()
+        supply_ranks(runtime.job)
         loop_of(runtime.job).adapter.may_run_ahead = True
         return runtime
 
@@ -214,7 +218,7 @@ class ShardedRuntime(Runtime):
 
     def wait_for_saves(self) -> None:
         """Wait until the shards that are being saved in the background are written."""
-        self._loop.checkpointing.saver.wait()
+        self._loop.saver.wait()
 
     def replace_lost_save(self, step: Step, save: Callable[[], None]) -> None:
         """Call `save` if a failure has interrupted a background save. A new worker doesn't replay this."""

@@ -12,6 +12,7 @@ from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.rank_loading import loaded_within
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.world import World
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.run.run_folder import has_begun
 
@@ -106,7 +107,7 @@ class ScriptEvaluations:
         self._collectives.follows_imitation = False
         self._collectives.has_all_batches = False
         if (loop := self._world.loop) is not None:
-            loop.collectives.begin_work()
+            ranks_of(loop).collectives.begin_work()
             if self._world.tasks.are_open and loop.status.is_computing:
                 self._world.tasks.review_in(loop)
         if self._world.subgroups.has_script_loop and loop is not None and loop.engine.computes_alone:

@@ -16,6 +16,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.vantage import Vantage
+from elaswave.integrations.ranks.ranks import ranks_of
 
 NEEDS_REAL_RANKS = (
     "has only some ranks, so it needs a worker for each rank, and an unsharded model of Accelerate or Fabric",
@@ -71,6 +72,6 @@ class Subgroups:
             return
         if not (loop.ranks.are_several or loop.replay.is_on):
             raise NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)
-        loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or NotElastic(
+        ranks_of(loop).why_unshrinkable = loop.ranks.why_unshrinkable or NotElastic(
             "dist.new_group", largest, *NEEDS_REAL_RANKS
         )

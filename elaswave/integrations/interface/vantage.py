@@ -15,6 +15,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel
 from elaswave.integrations.interface.places import ImitatedRank, ScriptRegion
 from elaswave.integrations.interface.role import Role
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.arrival import hidden_variables
@@ -194,7 +195,7 @@ class Vantage:
         """Note that `torch.compile` makes the present rank a constant, which keeps the job from shrinking."""
         self._compiled_rank = self.rank
         if (loop := self.loop) is not None:
-            loop.ranks.steering.finding = loop.ranks.steering.finding or COMPILED_RANK
+            ranks_of(loop).steering.finding = ranks_of(loop).steering.finding or COMPILED_RANK
 
     def require_own_ranks(self, refusal: NotElastic) -> None:
         """Keep the job from shrinking; raise `refusal` if it has shrunk already, or if the script can fall back."""
@@ -203,7 +204,7 @@ class Vantage:
             return
         if (this_worker.is_unedited and this_worker.may_fall_back) or not loop.ranks.are_own:
             raise refusal
-        loop.ranks.steering.finding = str(refusal)
+        ranks_of(loop).steering.finding = str(refusal)
 
     def forget_other_compiled_rank(self) -> None:
         """Drop all compiled code if some has another rank than the present one, as torch has no guard for that."""

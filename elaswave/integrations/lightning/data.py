@@ -16,9 +16,9 @@ from elaswave.config import ENDLESS
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.own_loaders import has_stream
 from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler, _parse_num_batches
+from elaswave.integrations.ranks.rank_data import rank_data_of
 from elaswave.script.assigned import assigned
 from elaswave.script.data.order import length_of
-from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.steps.step import Step
 

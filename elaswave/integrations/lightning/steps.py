@@ -16,7 +16,7 @@ from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress
 from elaswave.integrations.lightning.ranks import ValidationByRanks
-from elaswave.script.data.rank_data import rank_data_of
+from elaswave.integrations.ranks.rank_data import rank_data_of
 from elaswave.script.loop.steps.step import Step
 
 STREAM_EPOCH_KEY = "stream_epoch"  # in a checkpoint

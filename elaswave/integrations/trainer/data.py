@@ -11,9 +11,9 @@ from torch.utils.data import DataLoader
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, world
 from elaswave.integrations.interface.own_loaders import has_stream
+from elaswave.integrations.ranks.rank_data import rank_data_of
 from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.script.data.order import length_of
-from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.state.checkpoint import migrate
 

@@ -55,7 +55,7 @@ def save_shards(
     Args:
         other_models: further registered models by name, such as a reference that follows the trained one.
     """
-    saver = cast(ShardSaver, engine.loop.checkpointing.saver)
+    saver = cast(ShardSaver, engine.loop.saver)
     checkpoints = engine.member.checkpoints
 
     def finish(_: Outcome, writing_s: float) -> None:
@@ -80,7 +80,7 @@ def save_shards(
 
 def finish_saves(engine: "ShardedEngine") -> None:
     """Wait until the checkpoints that `save_shards` has begun are complete or have failed. Collective."""
-    saver = cast(ShardSaver, engine.loop.checkpointing.saver)
+    saver = cast(ShardSaver, engine.loop.saver)
     saver.wait()
     engine.collectives.check_all_do("waits for the shards of a checkpoint")
     engine.collectives.communicate(saver.wait_for_script_checkpoints)

@@ -3,13 +3,12 @@
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.base.allocation import release_freed_memory, retain_freed_memory
-from elaswave.base.device import CPU
 from elaswave.base.profiler import profiled
 from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choice, note_dismissal
 from elaswave.core.engine import StepResult
@@ -21,42 +20,27 @@ from elaswave.launch.worker.status import this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.data import bookmark
 from elaswave.script.data.epochs import LoopRequest
-from elaswave.script.data.generators import OwnGenerators
-from elaswave.script.data.seeds import BEFORE_BATCHES, keep_initial_seed, seed_all
+from elaswave.script.data.seeds import BEFORE_BATCHES
 from elaswave.script.kept import KeptObjects
-from elaswave.script.loop.buffers.buffers import Buffers
+from elaswave.script.loop.checked import CheckedLoop
 from elaswave.script.loop.checkpoints.position import Position
-from elaswave.script.loop.checkpoints.saver import Checkpointing
-from elaswave.script.loop.checks.comparison import StateComparison
-from elaswave.script.loop.checks.hints import LOOP_PACKAGES, Hints
-from elaswave.script.loop.checks.rechecks import Rechecks
-from elaswave.script.loop.collectives.batch_collectives import BatchCollectives
-from elaswave.script.loop.data import LoopData
-from elaswave.script.loop.gradients.accumulation import UnusedGradients
-from elaswave.script.loop.gradients.carried_gradients import CarriedGradients
-from elaswave.script.loop.gradients.kernels import Kernels
-from elaswave.script.loop.gradients.sums import Gradients
+from elaswave.script.loop.checks.hints import LOOP_PACKAGES
+from elaswave.script.loop.core import BetweenTrainings
+from elaswave.script.loop.engine_hooks import EngineHooks
 from elaswave.script.loop.main_worker.files import Files
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
-from elaswave.script.loop.main_worker.succession import as_successor, leader
-from elaswave.script.loop.membership.boundaries import BetweenTrainings, Boundaries
-from elaswave.script.loop.membership.workers import ActiveWorkers, KnownWorkers
-from elaswave.script.loop.ranks.ranks import Ranks
-from elaswave.script.loop.reports import Reports
-from elaswave.script.loop.status import Cursor, LoopStatus
-from elaswave.script.loop.steps.assignment import BatchAssignment
-from elaswave.script.loop.steps.once import Once
+from elaswave.script.loop.main_worker.succession import as_successor
+from elaswave.script.loop.membership.boundaries import Boundaries
+from elaswave.script.loop.membership.entry import LoopEntry
+from elaswave.script.loop.membership.workers import KnownWorkers
+from elaswave.script.loop.ranks import Ranks
 from elaswave.script.loop.steps.optimizer_hooks import OptimizerHooks
 from elaswave.script.loop.steps.sized_steps import Steps
 from elaswave.script.loop.steps.step import Step
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.script.replay.replay import Replay, ReplayKind
-from elaswave.script.replay.steps import ReplayedSteps
 from elaswave.script.variables.changes import Changes
-from elaswave.script.variables.script import Script
 from elaswave.state.numerics.digests import Digests
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.engine import LoopEngine
 
 COMPARED_EVERY = 16  # with fast sums, workers compare their weights after so many steps; with exact sums after each
 LEFT_BEFORE_BACKWARD = (
@@ -65,67 +49,17 @@ LEFT_BEFORE_BACKWARD = (
 )
 
 
-@dataclass(slots=True, kw_only=True)
-class AdapterSettings:
-    """What a framework's adapter asks of the loop, besides its `LoopKind`.
+class Loop(CheckedLoop):
+    """One worker's part of the training loops of a script; the top of the layers `LoopCore` and `CheckedLoop`.
 
     Attributes:
-        may_run_ahead: a step may be offered before the last one counts, which is then offered again after a failure.
-        after_handover: called in a new worker that has loaded the state in the midst of a step.
+        boundaries: runs the meetings of all workers, at which members change.
+        files: writes what the script lets one worker write for all.
+        optimizer_hooks: act before and after each step of an optimizer.
+        entry: brings this worker to its first step in each loop.
     """
 
-    may_run_ahead: bool
-    after_handover: Callable[[], None] = lambda: None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LoopChecks:
-    """The checks that run with the steps.
-
-    Attributes:
-        comparison: finds weights and buffers that differ between the workers.
-        rechecks: finds wrong results, by computing the batches of other workers again.
-        hints: warns of what looks like a mistake in the script.
-        unused_gradients: finds scripts that count on the gradients of earlier steps.
-    """
-
-    comparison: StateComparison
-    rechecks: Rechecks
-    hints: Hints
-    unused_gradients: UnusedGradients
-
-
-class Loop:
-    """One worker's part of the training loops of a script.
-
-    The loop works for a `member` and its `engine`. It has the `kept` objects, the variables of the `script`, and that
-    script's random `generators`. `status` says where this worker is, `data` has the batches and epochs of the present
-    loop, and `adapter` has the settings of a framework. `reports` writes the run's events.
-
-    Its other parts, by their folders:
-
-    - steps: `assignment`, `optimizer_hooks`, `once`
-    - gradients: `gradients`, `carried_gradients`, `kernels`
-    - buffers: `buffers`
-    - membership: `workers`, `boundaries`
-    - ranks: `ranks`
-    - collectives: `collectives`
-    - checkpoints: `checkpointing`
-    - checks: `checks`
-    - main_worker: `files`
-    - the package `replay`: `replay`, which outlasts the training, and `replayed`
-
-    A part gets the values that it needs, or the loop if it needs many. Each loop of the script has new `buffers`, and
-    the fields of `status` and `data` are replaced, too. So a part must read these through their holder.
-    """
-
-    # from the engine
-    assignment: BatchAssignment
-    gradients: Gradients
-    # of the present loop
-    buffers: Buffers
-
-    def __init__(self, member: Member, engine: "LoopEngine", kept: KeptObjects) -> None:
+    def __init__(self, member: Member, engine: EngineHooks, kept: KeptObjects) -> None:
         """Create all parts of the loop for one training.
 
         If the script has trained before in this process, the journal and the known workers carry over from
@@ -139,40 +73,22 @@ class Loop:
             )
         else:
             between_trainings = member.interim_membership.engine_state
-        self.member = member
-        self.engine = engine
-        self.kept = kept
-        self.replay: Replay = between_trainings.replay
-        self.script = Script(member.config.elasticity, between_trainings.changes, kept, member.recorder)
-        self.workers = ActiveWorkers(member, between_trainings.known_workers, engine.abandon_step)
-        self.status = LoopStatus(member, self.workers, self.replay)
-        self.data = LoopData(self.status)
-        self.adapter = AdapterSettings(may_run_ahead=not script_state.is_off)
-        self.generators = OwnGenerators()
-        hints = Hints(kept, self.script, self.status)
-        self.checks = LoopChecks(
-            comparison=StateComparison(member, kept, self.workers, self.status),
-            rechecks=Rechecks(self),
-            hints=hints,
-            unused_gradients=UnusedGradients(member, kept, self.status, hints),
-        )
+        super().__init__(member, engine, kept, between_trainings)
         self.boundaries = Boundaries(self, between_trainings.ready_signals)
-        self.collectives = BatchCollectives(self)
-        self.ranks = Ranks(self)
-        self.workers.after_recovery = self.ranks.after_recovery
-        self.replayed = ReplayedSteps(self)
-        self.carried_gradients = CarriedGradients(member, kept, self.replay, self.status)
-        self.reports = Reports(member, self.workers, self.script, self.status, self.data)
         self.files = Files(self)
-        self.kernels = Kernels(member, kept, self.workers, self.status, self._note_noise)
-        self.once = Once(member, self.workers, self.replay, self.status, self.generators, self.seed_generators)
-        self.checkpointing = Checkpointing(self)
         self.optimizer_hooks = OptimizerHooks(self)
-        self._closed_step: Step | None = None
+        self.entry = LoopEntry(self, self.boundaries, self.files, self.optimizer_hooks)
+        self._make_step: Callable[..., Step] = partial(Step, self)
+        self._closed_step: StepState | None = None
+
+    def adopt_ranks(self, ranks: Ranks, make_step: Callable[..., Step]) -> None:
+        """Serve a framework's ranks from here on. `make_step` gets the arguments of `Step` that follow the loop."""
+        self.ranks = self.assignment.ranks = ranks
+        self._make_step = make_step
 
     # -- the steps of a loop -----------------------------------------------------------------------------------
 
-    def steps(self, loader: Any, **arguments: Any) -> Steps:
+    def steps(self, loader: Any, **arguments: Any) -> Steps[Step]:
         """Return the steps of a loop over a loader; see `Job.steps`."""
         self.checks.hints.begin_loop()
         if isinstance(arguments["after"], Mapping):
@@ -186,12 +102,12 @@ class Loop:
 
         Afterwards it ends the job, unless `with job:` does.
         """
-        position = self.boundaries.entry.open(loader, request)
+        position = self.entry.open(loader, request)
         try:
             self.engine.before_loop()
-            self.boundaries.entry.begin_training()
-            if (yield from self.boundaries.entry.catch_up(position)):
-                self.boundaries.entry.join(position)
+            self.entry.begin_training()
+            if (yield from self.entry.catch_up(position, self._offer_recorded)):
+                self.entry.join(position)
                 yield from self._train()
             self.replay.resume()
             if not self.member.is_in_with_block:  # otherwise `with job:` ends the job
@@ -219,7 +135,7 @@ class Loop:
         main_tasks.end_tasks()
         self.commit()
         if self.replayed.finish_loop():
-            self.boundaries.entry.join(position)
+            self.entry.join(position)
             self._end_steps()
         self.replay.resume()
         if not self.member.is_in_with_block:
@@ -255,7 +171,7 @@ class Loop:
             self.commit()
         self._end_steps()
         if self.member.checkpoints.are_on and not self.ranks.are_several:  # those have a snapshot of this place anyway
-            self.checkpointing.last_step.keep_loop_end()
+            self.checkpointing.keep_loop_end()
 
     def _end_steps(self) -> None:
         """Meet the other workers after a loop's last step, and record that end."""
@@ -263,7 +179,7 @@ class Loop:
         self.boundaries.after_steps()
         self.checks.unused_gradients.check(self.data.epochs.batches_per_step)
         self.checks.comparison.equalize_buffers()
-        self.replay.record(ReplayKind.END, lambda: self.ranks.mode.main_rank)
+        self.replay.record(ReplayKind.END, lambda: self.ranks.main_rank)
 
     def _wait_for_pending_step(self) -> None:
         """Wait on all workers until a pending step counts, as no further step follows."""
@@ -319,10 +235,17 @@ class Loop:
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
         """Create the next step, over these batches of an epoch, make it the present one, and start its clock."""
-        self.status.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
+        step = self.status.present_step = self._make_step(self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
         self.status.num_evaluations = 0
         self.status.has_asked_for_main = False
-        return self.status.present_step
+        return step
+
+    def _offer_recorded(self, epoch: int, batches: range, ends_epoch: bool) -> Iterator[Step]:
+        """Yield a step of the journal to the script, and commit it afterwards."""
+        step = self.open_step(epoch, batches, ends_epoch=ends_epoch)
+        self.seed_generators(step.number, BEFORE_BATCHES)
+        yield from self.offer(step)
+        self.commit()
 
     def offer(self, step: Step) -> Iterator[Step]:
         """Yield a step to the script's `for` loop, so that the loop's body runs.
@@ -339,7 +262,7 @@ class Loop:
                 raise
             if self.has_updated_in_step and step.number < self.data.epochs.last_step and not self.is_catching_up:
                 self.replay.note_exit()
-                self.checkpointing.last_step.keep_loop_end()
+                self.checkpointing.keep_loop_end()
             ends_job = not self.member.is_in_with_block
             is_left_before_batches = (
                 self.engine.has_pending_step and not step.passes
@@ -354,16 +277,6 @@ class Loop:
         self.replay.pause()
         main_tasks.end_tasks()
 
-    def before_update(self) -> None:
-        """Mark the main worker's rank-0-only work so far as done, as batches or an optimizer's step follow.
-
-        A replacement of the main worker can't repeat what follows before it joins, so its copy of the state is
-        outdated.
-        """
-        main_tasks.end_tasks()
-        leader.forget_state()
-        as_successor.is_main = False
-
     def commit(self, *, is_at_exit: bool = False) -> None:
         """Commit the present step, or its replay, once the script's code of it has ended.
 
@@ -376,7 +289,7 @@ class Loop:
             with profiled(StepPart.COMMIT):
                 commit_step(self.member)
 
-    def _take_step(self) -> Step:
+    def _take_step(self) -> StepState:
         """Return the step in progress and clear it, as it is about to be committed."""
         step = self.status.present_step
         assert step is not None
@@ -407,7 +320,7 @@ class Loop:
         seconds = self.member.recorder.clock.monotonic() - step._began_s
         return StepResult(number=step.number, loss=step.means.get("loss", math.nan), seconds=seconds)
 
-    def _give_hints(self, step: Step) -> None:
+    def _give_hints(self, step: StepState) -> None:
         """Warn after a step of what looks like a mistake in the script, such as idle workers or NaN weights."""
         hints = self.checks.hints
         if self.engine.computes_alone:
@@ -467,7 +380,7 @@ class Loop:
         self.status.is_left = False
         is_resumed_here = self.checkpointing.loaded_state is not None and self.workers.loop_index == self.status.index
         if is_at_exit and is_resumed_here and not self.replay.is_on:
-            self.boundaries.entry.join(None)
+            self.entry.join(None)
         if resumes_script:
             self.replay.resume()
 
@@ -483,7 +396,7 @@ class Loop:
         self.replay.hold_back_events()
         self.close_left_step(resumes_script=False)
         if not self.workers.has_state:
-            self.ranks.catch_up.join_here()
+            self.ranks.join_here()
         if not self.workers.has_state:
             self.replay.expect_end()
             self.boundaries.stay_for_next_training()
@@ -509,102 +422,6 @@ class Loop:
                 self.once.store.clear()
         self.replay.end_training(is_last=not self.member.stays_in_job)
         release_freed_memory()
-
-    # -- where this worker is ----------------------------------------------------------------------------------
-
-    @property
-    def cursor(self) -> Cursor:
-        return self.status.cursor
-
-    def move_to(self, step: int, **cursor_fields: Any) -> None:
-        """Set the number of the last step, and fields of the cursor.
-
-        This is the only way for other objects to change where the loop is.
-        """
-        self.member.set_step(step)
-        self.status.cursor = replace(self.cursor, **cursor_fields)
-        if "seed" in cursor_fields:
-            self.data.batches.reseed(self.data.seed)
-
-    @property
-    def is_between_batches(self) -> bool:
-        """Whether this worker is in its training, at a place outside of batches that all workers pass."""
-        is_in_batch = self.status.is_computing or self.script.will_put_back
-        follows_others = self.replay.is_following or not self.is_catching_up
-        return self.status.index >= 0 and follows_others and not (self.member.has_finished or is_in_batch)
-
-    @property
-    def is_catching_up(self) -> bool:
-        return self.status.is_catching_up
-
-    @property
-    def is_main(self) -> bool:
-        return self.status.is_main
-
-    @property
-    def has_updated_in_step(self) -> bool:
-        """Whether a kept optimizer has changed the weights in the present step."""
-        step = self.status.present_step
-        return step is not None and self.optimizer_hooks.last_stepped == step.number
-
-    def note_answer(self, is_main: bool) -> bool:
-        """Record what the script is told when it asks `is_main`, and return that answer; see `Engine.note_answer`."""
-        self.status.has_asked_for_main = True
-        is_training = self.status.main_id and not (
-            self.is_catching_up or self.status.is_silent or self.member.has_finished
-        )
-        takes_over_later = is_main and self.member.has_finished
-        answer_counts = is_training or takes_over_later or self.replay.is_live
-        return self.script.note_answer(is_main) if answer_counts else is_main
-
-    # -- used while the script computes ------------------------------------------------------------------------
-
-    @property
-    def row_size(self) -> int:
-        """The number of consecutive micro-batches of which only one may change the script's variables.
-
-        A script that gets its batches one by one sees one per gradient accumulation substep, as a rank does under DDP.
-        So it counts the same on each worker, also when others have failed.
-        """
-        return self.status.kind.data_ranks if self.script.is_batchwise else self.collectives.row_size
-
-    @property
-    def must_check_determinism(self) -> bool:
-        """Whether the next batch is computed twice to compare its gradients, as the determinism check.
-
-        While each worker computes only its own rank's batches, the check is needed only if steps run ahead, or if
-        the batches may read an iterator.
-        """
-        runs_ahead = self.adapter.may_run_ahead and self.member.device != CPU and not self.engine.computes_alone
-        is_needed = runs_ahead or self.ranks.advances_iterators or not self.ranks.are_own
-        is_pending = is_needed and not self.gradients.is_determinism_checked
-        shares_batches = len(self.workers.ids) > 1 or (self.status.kind.is_of_framework and self.ranks.lack_workers)
-        return is_pending and shares_batches and self.are_kernels_exact
-
-    @property
-    def are_kernels_exact(self) -> bool:
-        """Whether kernels are expected to repeat their bits. Fast kernels of a device may give others each time."""
-        return self.member.is_exact or self.member.device == CPU
-
-    @contextmanager
-    def opening(self, number: int) -> Iterator[None]:
-        """Record within the context that the script is working on the batch with this number in its step."""
-        self.status.open_batch = number
-        self.collectives.has_called = False
-        try:
-            yield
-        finally:
-            self.status.open_batch = None
-
-    def seed_generators(self, *position: int) -> None:
-        """Seed the global generators, and those of the models and the data set, by a position in the training."""
-        seed_all(self.cursor.seed, *position, script_generators=self.generators.of_attributes)
-        if position[-1] < 0:  # a place before or after the batches, where scripts save the state of generators
-            keep_initial_seed(self.cursor.script_seed)
-
-    def _note_noise(self) -> None:
-        """Record that a kernel isn't deterministic, so that two computations of a batch may differ."""
-        self.gradients.is_noisy = True
 
 
 def _frame_of_script(frames: Iterator[FrameType]) -> FrameType | None:

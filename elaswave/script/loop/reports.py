@@ -4,24 +4,21 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from elaswave.base import omissions
 from elaswave.base.background_writes import background
 from elaswave.config import ENDLESS, LOOP_MODEL_NAME, Numerics
+from elaswave.core.member import Member
 from elaswave.run.event_fields import Ballot, Commit, CommitFields, Metrics, RecheckFields, SizeFields, SnapshotFields
 from elaswave.run.run_folder import CONFIG_FILE, write_config
 from elaswave.script.data.epochs import Epochs
 from elaswave.script.loop.data import LoopData
 from elaswave.script.loop.main_worker.trackers import Trackers
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.script.variables.script import Script
 from elaswave.state.numerics.digests import Digests
-
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
-    from elaswave.script.loop.membership.workers import ActiveWorkers
-    from elaswave.script.loop.steps.step import Step
 
 LACKS_STEPS = "the run's events lack some steps"
 
@@ -36,7 +33,7 @@ class Reports:
     _epochs: Epochs
 
     def __init__(
-        self, member: "Member", workers: "ActiveWorkers", script: Script, status: LoopStatus, data: LoopData
+        self, member: Member, workers: ActiveWorkers, script: Script, status: LoopStatus, data: LoopData
     ) -> None:
         """Prepare to write a loop's config and step events to the run folder, and to follow experiment trackers."""
         self._member = member
@@ -73,7 +70,7 @@ class Reports:
             background.write(member.run_folder / CONFIG_FILE, write)
 
     @omissions.tolerated(LACKS_STEPS)
-    def record_ballot(self, step: "Step", own_batches: list[int]) -> None:
+    def record_ballot(self, step: StepState, own_batches: list[int]) -> None:
         """Emit the event that lists which micro-batches this worker has contributed to a step, before its commit."""
         self._own_batches = own_batches
         self.voted_epoch = self._member.entered_epoch
@@ -86,7 +83,7 @@ class Reports:
     @omissions.tolerated(LACKS_STEPS)
     def record_commit(
         self,
-        step: "Step",
+        step: StepState,
         weight_digests: Digests,
         step_s: float,
         num_rechecked: int,
@@ -131,7 +128,7 @@ class Reports:
         if not is_exact or weight_digests.are_known:
             member.recorder.flush_deferred()
 
-    def _size_fields(self, step: "Step") -> SizeFields:
+    def _size_fields(self, step: StepState) -> SizeFields:
         """Return the event field with the number of batches in a step, if the config says something else."""
         return {} if len(step.batches) == self._batches_per_step else {"of": len(step.batches)}
 

@@ -4,18 +4,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
 from elaswave.core.member import Member
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.membership.workers import ActiveWorkers
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.script.replay.replay import Replay
 from elaswave.state.numerics.digests import Digests
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.steps.step import Step
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +54,8 @@ class LoopStatus:
             joined.
         is_initial_worker: no worker had a state when this one began, and its loop has not begun yet.
         weight_digests: the digests of all weights after the last step, if they were compared.
+        last_stepped: number of the last step in which a kept optimizer has changed the weights.
+        num_saves: the number of values that `job.save` has written.
         is_left: the script has left its loop within the present step.
         is_behind_loop: the script had gone on beyond its loop when the last step was committed.
         is_ending: the script has come to the end of its training.
@@ -74,7 +73,7 @@ class LoopStatus:
         self._replay = replay
         self.cursor = Cursor(seed=member.config.training.seed)
         self.kind = LoopKind()
-        self.present_step: Step | None = None
+        self.present_step: StepState | None = None
         self.index = -1
         self.first_index = 0
         self.has_skipped_epochs = False
@@ -82,6 +81,8 @@ class LoopStatus:
         self.is_initial_worker = False
         self.weight_digests = Digests()
         self.num_evaluations = 0  # since the present step began
+        self.last_stepped = 0
+        self.num_saves = 0
         self.is_left = False
         self.is_behind_loop = False
         self.is_ending = False

@@ -21,11 +21,13 @@ Healthy workers scan the script's variables between steps, in *inspections*. A r
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.base import omissions
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
+from elaswave.script.loop.checks.hints import Hints
+from elaswave.script.loop.core import LoopCore
 from elaswave.script.loop.steps.sized_steps import Steps
 from elaswave.script.replay import budget
 from elaswave.script.replay.budget import Budget
@@ -34,9 +36,6 @@ from elaswave.script.variables import counters, new_code, stack
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.structure import Structure, differing_paths, forms_of_operands, structure_of
 from elaswave.script.variables.values import Values, short_digest
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 VALUE_MAX = 1 << 16  # bytes; a larger value is in no skip, and comes with the state
 TELL_AFTER = 4  # inspections that have found the same path changed
@@ -99,12 +98,13 @@ class SkippableStepFinder:
         framework_structure: returns the part of a framework's state which only a replay can make.
     """
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: LoopCore, hints: Hints) -> None:
         """Set up the periodic scans of the script's variables, which find the steps that a new worker need not replay.
 
         Steps can be skipped if they have changed only values, and have made no objects or hooks.
         """
         self._loop = loop
+        self._hints = hints
         self._clock = loop.member.recorder.clock
         self._is_on = loop.member.config.elasticity.script_state is ScriptState.SHARE
         self._may_be_replayed = loop.member.client.fileno() is not None  # without a launcher, only from a checkpoint
@@ -257,7 +257,7 @@ class SkippableStepFinder:
         if persistent_causes:
             names = format_paths(sorted(persistent_causes, key=len)[:CAUSES_MAX])
             shown = names if len(names) <= NAMES_WIDTH else f"{names[: NAMES_WIDTH - 3]}..."
-            self._loop.checks.hints.tell_any_script(
+            self._hints.tell_any_script(
                 "no skips",
                 f"new workers and resumed runs must replay all steps, as {shown} may change in each, and can't be "
                 "copied; see docs/replacements.md#the-replay",
@@ -323,7 +323,7 @@ class SkippableStepFinder:
         loop = self._loop
         return {
             "job.keep": len(loop.kept.objects),
-            "job.save": loop.files.has_saved,
+            "job.save": loop.status.num_saves > 0,
             "step.once": len(loop.replay.once_samples),
             NEW_CODE: new_code.num_instructions(),
         }

@@ -1,8 +1,6 @@
 """A process without the state on its way into the job: it waits as a standby, joins, and reports its replay."""
 
 import sys
-from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -10,19 +8,13 @@ from elaswave.base.clock import Deadline
 from elaswave.base.heap import live_instances
 from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
-from elaswave.core.member import Member
 from elaswave.launch.worker import arrival, understudy
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import StepPart
+from elaswave.script.loop.core import LoopCore
 from elaswave.script.loop.main_worker.succession import as_successor
-from elaswave.script.loop.membership.workers import ActiveWorkers
-from elaswave.script.loop.status import LoopStatus
-from elaswave.script.replay.rank_catch_up import RankCatchUp
-from elaswave.script.replay.replay import Replay
+from elaswave.script.loop.membership.boundaries import Boundaries
 from elaswave.state.numerics import threads
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.membership.boundaries import Boundaries
 
 STANDBY_WRITERS = Patch(
     name="standby-writers",
@@ -40,32 +32,21 @@ WRITER_MODULES = ("torch.utils.tensorboard.writer", "tensorboardX.writer")
 class Newcomer:
     """Gets the journal's lines and the state for a process that lacks them, and keeps it in the job meanwhile."""
 
-    def __init__(
-        self,
-        member: Member,
-        workers: ActiveWorkers,
-        replay: Replay,
-        status: LoopStatus,
-        boundaries: "Boundaries",
-        catch_up: RankCatchUp,
-        move_to: Callable[[int], None],
-    ) -> None:
+    def __init__(self, loop: LoopCore, boundaries: Boundaries) -> None:
         """Prepare a spare or a replacement to catch up with a running job: it gets the replay log, then the state."""
-        self.member = member
-        self._workers = workers
-        self._replay = replay
-        self._status = status
+        self._loop = loop
+        self.member = loop.member
+        self._workers = loop.workers
+        self._replay = loop.replay
         self._boundaries = boundaries
-        self._catch_up = catch_up
-        self._move_to = move_to
-        self._clock = member.recorder.clock
+        self._clock = loop.member.recorder.clock
         self._report_at_s = 0.0
         self._print_at_s: float | None = None
 
     @property
     def is_past_safe_point(self) -> bool:
         """Whether this replacement has passed its rank's safe point, and runs the script with the true values."""
-        return self._catch_up.is_past_safe_point
+        return self._loop.ranks.is_live
 
     def wait(self, *, can_join: bool) -> None:
         """Take a new worker one step further towards more journal (replay log) lines, or the training state.
@@ -79,13 +60,13 @@ class Newcomer:
         if member.view is None and arrival.is_spare() and isinstance(member.client, NodeClient):
             self._stand_by(member.client)
         step = member.step
-        self._move_to(0)  # reports and injected faults recognize a worker without the state by step 0
+        self._loop.move_to(0)  # reports and injected faults recognize a worker without the state by step 0
         if member.view is None:
             self._boundaries.begin_training()
         else:
             self._boundaries.admission.ask_to_join(can_join=can_join)
-        if not self._workers.has_state or self._status.is_initial_worker:
-            self._move_to(step)
+        if not self._workers.has_state or self._loop.status.is_initial_worker:
+            self._loop.move_to(step)
 
     def keep_up(self) -> None:
         """Report the replay's progress and follow new views, between two lines of the journal.
@@ -103,9 +84,9 @@ class Newcomer:
             member.communicator.announce_progress()
             member.restart.follow_others()
         step = member.step
-        self._move_to(0)
+        self._loop.move_to(0)
         self._boundaries.admission.follow_views()  # at step 0, as a worker without the state must report
-        self._move_to(step)
+        self._loop.move_to(step)
 
     def _print_progress(self, now_s: float) -> None:
         """Log how far the replay has come, every `PRINT_EVERY_S` seconds; a shorter replay logs nothing."""

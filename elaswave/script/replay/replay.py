@@ -5,9 +5,10 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from elaswave.config import ScriptState
+from elaswave.core.member import Member
 from elaswave.errors import Differs
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, successor
@@ -21,9 +22,6 @@ from elaswave.script.replay.modes import Mode
 from elaswave.script.replay.scalar_reads import Noted, ScalarReadReplay
 from elaswave.script.replay.shortcuts import Shortcuts
 from elaswave.state import states
-
-if TYPE_CHECKING:
-    from elaswave.script.replay.newcomer import Newcomer
 
 VALUE_MAX = 16 << 20  # bytes of what the job tells the script at once; of more, the journal has the shapes only
 SMALL_VALUE_MAX = 1 << 12  # the same, once the journal has grown beyond `JOURNAL_MAX`
@@ -76,6 +74,19 @@ class ReplayEvent(NamedTuple):
     values: Any
 
 
+class JournalSource(Protocol):
+    """The way from a process's replay to the other workers; see `Newcomer`."""
+
+    member: Member
+
+    @property
+    def is_past_safe_point(self) -> bool: ...
+
+    def wait(self, *, can_join: bool) -> None: ...
+
+    def keep_up(self) -> None: ...
+
+
 class Replay:
     """One process's side of the journal; it outlasts the trainings of its script.
 
@@ -93,7 +104,7 @@ class Replay:
     """
 
     _workers: ActiveWorkers | None = None
-    _newcomer: "Newcomer"
+    _newcomer: JournalSource
 
     def __init__(self, setting: ScriptState, as_successor: SuccessorRole) -> None:
         """Set up the recording and replay of the job's steps, by which a new process rebuilds its script's state."""
@@ -128,7 +139,7 @@ class Replay:
         self._exit_line: list[ReplayEvent] = []  # the present step up to where the script has left its loop
         self._stored_exit_line: list[ReplayEvent] = []  # the same for a committed step; it follows that part
 
-    def begin_training(self, workers: ActiveWorkers, newcomer: "Newcomer", *, is_later: bool) -> None:
+    def begin_training(self, workers: ActiveWorkers, newcomer: JournalSource, *, is_later: bool) -> None:
         """Attach the replay to a training. If that `is_later` than the script's first, record or replay its start."""
         self._workers = workers
         self._newcomer = newcomer

@@ -3,10 +3,10 @@
 import copy
 import math
 import os
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import cached_property
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar
 
 import torch
 from torch.utils._pytree import tree_map
@@ -16,10 +16,11 @@ from elaswave.base.user_code import is_of_product
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
-from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import clear_gradients
-from elaswave.script.loop.ranks.rank_snapshots import Meeting
+from elaswave.script.loop.checks.hints import Hints
+from elaswave.script.loop.core import LoopCore
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.script.replay import modes, shortcuts
 from elaswave.script.replay.fallback import Fallback
 from elaswave.script.replay.inspection import SkippableStepFinder, SkippedSteps
@@ -29,9 +30,8 @@ from elaswave.script.replay.verification import Verification
 from elaswave.state import rng_resharding
 from elaswave.state.placeholders import is_sharded
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.steps.step import Step
+Step = TypeVar("Step")
+Offer = Callable[[int, range, bool], Iterator[Step]]  # gets a step's epoch, its batches, and whether it ends that epoch
 
 GROWTH = 8  # the most that gradients, their sums and an optimizer usually add, as a multiple of the trained weights
 
@@ -47,10 +47,10 @@ class ReplayedSteps:
             step.
     """
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: LoopCore, hints: Hints) -> None:
         """Prepare to run a new worker's script through steps that others have done, with their recorded results."""
         self._loop = loop
-        self.inspector = SkippableStepFinder(loop)
+        self.inspector = SkippableStepFinder(loop, hints)
         self.fallback = Fallback(loop.member, loop.workers, loop.replay, lambda: loop.status.present_step is not None)
         self.verification = Verification(loop.member, loop.workers, loop.replay, loop.status, self.fallback)
         self.needs_batches = True
@@ -61,10 +61,11 @@ class ReplayedSteps:
         self.has_entered = False  # the journal has the beginning of the present loop
         self._num_steps = 0  # replayed steps that `report` has not recorded yet
 
-    def offer_steps(self, last_done: int | None) -> Generator["Step", None, bool]:
+    def offer_steps(self, last_done: int | None, offer: Offer[Step]) -> Generator[Step, None, bool]:
         """Yield a loop's recorded steps to the script for a replay; return whether it then trains on in that loop.
 
         `last_done`: the step of a checkpoint that the script has loaded itself, counted within the loop if negative.
+        `offer` makes a step, yields it and commits it.
         """
         loop = self._loop
         replay = self._loop.replay
@@ -82,7 +83,7 @@ class ReplayedSteps:
             is_loaded = event.kind == ReplayKind.STEP and last_done is not None and event.values[0] <= last_done
             if event.kind == ReplayKind.STEP and not is_loaded:  # its first values are the step's number and epoch
                 loop.data.batches.begin_epoch(event.values[1])  # the safe point's variables have what this changes
-            loop.ranks.catch_up.pass_meeting(Meeting.BETWEEN_STEPS)
+            loop.ranks.pass_boundary()
             if event.kind != ReplayKind.STEP:
                 if event.kind == ReplayKind.END:
                     loop.ranks.follow_journal(replay.take(ReplayKind.END))
@@ -91,7 +92,7 @@ class ReplayedSteps:
                 loop.move_to(event.values[0])
                 replay.skip_line()
             else:
-                yield from self._offer(*replay.take(ReplayKind.STEP))
+                yield from self._offer(replay.take(ReplayKind.STEP), offer)
         self._batch = NO_BATCH
         clear_gradients(loop.kept.parameters() if replay.has_replayed else ())
         return True
@@ -103,7 +104,7 @@ class ReplayedSteps:
         if loop.replay.peek(can_join=True) is None:
             clear_gradients(loop.kept.parameters())
             return True
-        loop.ranks.catch_up.pass_meeting(Meeting.BETWEEN_STEPS)
+        loop.ranks.pass_boundary()
         loop.ranks.follow_journal(loop.replay.take(ReplayKind.END))
         return False
 
@@ -178,30 +179,17 @@ class ReplayedSteps:
             and beginning["epoch"] == loop.data.request.first_epoch
         )
 
-    def _offer(
-        self,
-        number: int,
-        epoch: int,
-        start: int,
-        stop: int,
-        ends_epoch: bool,
-        size: int,
-        main_rank: int | None = None,
-        had_all_shards: bool = False,
-    ) -> Iterator["Step"]:
-        """Yield one recorded step to the script, and commit it afterwards; the arguments are its event's values."""
+    def _offer(self, recorded: Sequence[Any], offer: Offer[Step]) -> Iterator[Step]:
+        """Move the loop to the step whose event has the `recorded` values, and let `offer` yield it."""
         loop = self._loop
-        loop.ranks.follow_journal(main_rank)
-        loop.ranks.sharded.had_all = had_all_shards
+        number, epoch, start, stop, ends_epoch, size, *of_ranks = recorded
+        loop.ranks.follow_journal(*of_ranks)
         loop.move_to(number - 1)
         if not (self._num_steps or loop.replay.is_resuming):
             self._prepare_memory()
         self._num_steps += 1
         loop.member.set_replayed_size(size)
-        step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
-        loop.seed_generators(number, BEFORE_BATCHES)
-        yield from loop.offer(step)
-        loop.commit()
+        yield from offer(epoch, range(start, stop), ends_epoch)
 
     def _prepare_memory(self) -> None:
         """Prepare a replacement's heap for its first steps, in which the others would wait for each new page.
@@ -217,7 +205,7 @@ class ReplayedSteps:
             local = [weight.to_local() if is_sharded(weight) else weight for weight in trained if weight.is_cpu]
         reserve_heap(GROWTH * sum(weight.numel() * weight.itemsize for weight in local))
 
-    def commit(self, step: "Step") -> None:
+    def commit(self, step: StepState) -> None:
         """End a replayed step: consume its commit event, and advance the data position if it had batches."""
         loop = self._loop
         loop.replay.take(ReplayKind.COMMIT)
@@ -229,13 +217,12 @@ class ReplayedSteps:
 
     # -- within a step -------------------------------------------------------------------------------------------
 
-    def batches(self, step: "Step", caller: FrameType) -> Iterator[Any]:
-        """Replay a step's loop over batches: yield dummy batches if needed, then load the recorded results."""
+    def batches(self, step: StepState, caller: FrameType) -> Iterator[Any]:
+        """Replay a step's loop over batches: yield dummy batches if the script needs any."""
         loop = self._loop
-        replay = self._loop.replay
         step.passes += 1
         step.whole = False
-        replay.numbers.is_active = False
+        loop.replay.numbers.is_active = False
         clear_gradients(loop.kept.parameters())
         is_of_framework = is_of_product(caller.f_globals.get("__name__"))
         is_needed = self.needs_batches if is_of_framework else self._script_needs_batch(caller)
@@ -245,18 +232,6 @@ class ReplayedSteps:
             yield from dummy_batches if is_of_framework else self._probes.hand_out(dummy_batches, caller)
         else:
             shortcuts.give_zero_gradients(loop.kept.parameters())
-        yield from step._round_hooks.replayed() if step._round_hooks else ()
-        loop.ranks.catch_up.pass_meeting(Meeting.REDUCTION)
-        results = replay.take(ReplayKind.PASS)
-        step._take_journal_results(results)
-        if results is not None and results[5:] == [False]:  # `ranks.are_real` after the pass; older journals lack it
-            loop.ranks.follow_journal(None)
-        step.whole = True
-        loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
-        loop.engine.after_batches()
-        if loop.status.kind.reads_gradients:
-            loop.ranks.step_copies.after_backward()
-        replay.resume()
 
     @cached_property
     def _is_thorough(self) -> bool:
@@ -287,21 +262,17 @@ class ReplayedSteps:
         """Return whether the loop over batches in this frame may count or collect, so that a replay must run it."""
         return caller is None or self._probes.may_count(caller)
 
-    def _dummy_batches(self, step: "Step") -> Iterator[Any]:
+    def _dummy_batches(self, step: StepState) -> Iterator[Any]:
         """Yield the loop's first batch as a dummy in a replay, as often as the script sees a batch in this step.
 
-        Then the variables of the loop over batches exist, and no list that it fills is empty. If a replacement's replay
-        ends in this step, it gets the failed rank's last batch, which a framework's hooks will see.
+        Then the variables of the loop over batches exist, and no list that it fills is empty.
         """
         loop = self._loop
         if self._batch is NO_BATCH:
             loop.replay.shortcuts.end()
             self._batch = loop.once.stand_in(lambda: loop.data.batches.get_without_processes((step.epoch, 0)))
             loop.replay.shortcuts.begin()
-        batch = self._batch
-        if loop.ranks.catch_up.goes_live_in_pass and not loop.data.batches.stream:
-            own_numbers = step.batches[loop.ranks.own :: loop.ranks.size] or step.batches
-            batch = loop.data.batches.get_without_processes((step.epoch, own_numbers[-1]))
+        batch = step._stand_in(self._batch)
         stride = loop.status.kind.data_ranks if loop.script.is_batchwise else len(step.batches)
         try:
             for number in range(0, len(step.batches), stride):
@@ -318,8 +289,7 @@ class ReplayedSteps:
 
         Each optimizer needs a state that scripts may look at. Unless that is known, it steps once with gradients.
         """
-        self._loop.ranks.catch_up.before_update()
-        if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.catch_up.is_past_safe_point:
+        if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.is_live:
             self._stepped_optimizers.add(id(optimizer))
             if not shortcuts.give_zero_moments(optimizer):
                 return

@@ -43,12 +43,10 @@ import torch
 
 from elaswave.base.device_copies import finish_reads
 from elaswave.script.variables.capture.outbox import Outbox
-from elaswave.script.variables.capture.records import Capture, RankValues, message_of, values_of
+from elaswave.script.variables.capture.records import Capture, RankValues, values_of
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.watch import Watch, variables_among
 from elaswave.script.variables.objects import Roots
-
-__all__ = ["Capture", "OwnValues", "RankValues", "message_of", "values_of"]
 
 
 class OwnValues:
@@ -173,11 +171,3 @@ class OwnValues:
         # Of several paths to an object, another may be the first here.
         fitting = self._watch.take_charge_of(self.committed.records)
         self._outbox.pending |= dict.fromkeys(self.committed.records.keys() - present.paths - fitting)
-
-
-def as_tensor(data: bytes) -> torch.Tensor:
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
-
-
-def as_bytes(tensor: torch.Tensor) -> bytes:
-    return tensor.numpy().tobytes()

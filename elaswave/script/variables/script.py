@@ -28,7 +28,6 @@ from elaswave.script.variables.objects import (
     roots_of_script,
     running_frames,
 )
-from elaswave.script.variables.own_values import OwnValues
 from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
 from elaswave.script.variables.values import Values
 from elaswave.state import states
@@ -43,6 +42,7 @@ class Script:
     Attributes:
         is_explicit: no frame of the script is read.
         loader: the loader of the present loop.
+        held_by_framework: by name, the script's objects to which only a framework leads.
         is_batchwise: the script is in a loop that gets a step's batches one by one, from a prepared loader.
         shown_rows: numbers of the rows of which the script has seen a batch in this step.
         undo_of_step: the snapshot from the start of a step that is repeated if a worker fails in it.
@@ -64,12 +64,11 @@ class Script:
         self._recorder = recorder
         self.loader: Any = None
         self._outer_roots = set[str]()
-        self._held_by_framework = dict[str, Any]()
-        self.main_values = MainValues(self._roots, self._kept_ids)
+        self.held_by_framework = dict[str, Any]()
+        self.main_values = MainValues(self.roots, self.kept_ids)
         self.may_lose = settings.may_lose
-        self.large_values = LargeValues(lambda: changes.read(self._roots(), self._kept_ids()), self.may_lose)
+        self.large_values = LargeValues(lambda: changes.read(self.roots(), self.kept_ids()), self.may_lose)
         self._irreversible = list[str]()  # paths that the last repeatable step has changed, too large to be set back
-        self.own_values = OwnValues(self._roots, self._kept_ids, lambda: self._held_by_framework)
         self.is_batchwise = False
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
@@ -88,9 +87,9 @@ class Script:
     def begin(self, loader: Any) -> None:
         """Note the loader of a loop that begins; the first loop also takes the baseline of the script's values."""
         self.loader = loader
-        roots = self._roots()
+        roots = self.roots()
         self._outer_roots = {*roots}
-        self.changes.begin(roots, self._kept_ids())
+        self.changes.begin(roots, self.kept_ids())
 
     def inner_functions(self) -> set[str]:
         """Return the paths of the running functions that were called within the loop, such as a framework's hooks."""
@@ -105,13 +104,13 @@ class Script:
             if id(thing) not in reached:
                 reached.add(id(thing))
                 name = (class_of_script(thing) or type(thing)).__name__
-                self._held_by_framework[f"{name}#{len(self._held_by_framework) + 1}"] = thing
+                self.held_by_framework[f"{name}#{len(self.held_by_framework) + 1}"] = thing
 
     def hold(self, name: str, values: dict[str, Any]) -> None:
         """Count values that a framework will give to the script's hooks as variables of this rank."""
-        self._held_by_framework[name] = values
+        self.held_by_framework[name] = values
 
-    def _roots(self) -> dict[str, Any]:
+    def roots(self) -> dict[str, Any]:
         """Return where the paths of the script's variables begin: its modules, running functions and loader.
 
         There are none if the script's state is off. After `return_to_step`, they are those of that step.
@@ -122,13 +121,13 @@ class Script:
 
     def _snapshot_roots(self) -> dict[str, Any]:
         """Return the roots of all that an undo covers: the script's variables, and objects that a framework holds."""
-        return {} if self._is_off else self._roots() | self._held_by_framework
+        return {} if self._is_off else self.roots() | self.held_by_framework
 
     def frames(self) -> Iterator[FrameType]:
         """Return the frames of the callers of the function that asks; none if the script's state is explicit."""
         return iter(()) if self.is_explicit else frames_above(2)
 
-    def _kept_ids(self) -> set[int]:
+    def kept_ids(self) -> set[int]:
         """Return the ids of the weights, optimizers and other objects that new workers get with the training state."""
         kept = self._kept
         fully_saved = [
@@ -141,10 +140,10 @@ class Script:
 
     def small_values(self, read_max: int) -> Values:
         """Read the script's values quickly, with only a sample of each array above `read_max` bytes."""
-        return self.changes.small_values(self._roots(), self._kept_ids(), read_max)
+        return self.changes.small_values(self.roots(), self.kept_ids(), read_max)
 
     def reachable_objects(self) -> Iterator[Reached]:
-        return objects_of_script(self._snapshot_roots(), self._kept_ids())
+        return objects_of_script(self._snapshot_roots(), self.kept_ids())
 
     def note_answer(self, is_main: bool) -> bool:
         """Note that the script has asked whether this is the main worker, and return the answer `is_main`."""
@@ -152,13 +151,12 @@ class Script:
             self.main_values.note_question(is_main=is_main)
         return is_main
 
-    def suspects(self, *, is_rank: bool) -> Suspects | None:
+    def suspects(self, of_rank: Collection[str]) -> Suspects | None:
         """Return the values that are too large to copy, and that `large_values` has not reviewed yet.
 
-        `is_rank`: this worker is one rank of a framework's script.
+        `of_rank` has the paths of such values of this worker's rank, if it is one of a framework's script.
         """
-        of_rank = sorted(self.own_values.too_large) if is_rank else []
-        return self.large_values.report(Suspects(self.main_values.too_large, of_rank, self._irreversible))
+        return self.large_values.report(Suspects(self.main_values.too_large, sorted(of_rank), self._irreversible))
 
     # -- code that runs twice ------------------------------------------------------------------------------------
 
@@ -172,7 +170,7 @@ class Script:
             return None
         # FSDP2 swaps sharded and gathered parameters, and leaves those of a model without a backward pass gathered.
         layers = self._kept.tree.named_modules() if self._kept.takes_sharded else ()
-        left_out = self._kept_ids() | {id(layer._parameters) for _, layer in layers}
+        left_out = self.kept_ids() | {id(layer._parameters) for _, layer in layers}
         # Between two batches that a script gets one by one, a scheduler may set a rate, and that rate stays.
         undo = Undo(self._snapshot_roots(), left_out, has_training_state=is_of_step or not self.is_batchwise)
         if self.is_batchwise:
@@ -187,7 +185,7 @@ class Script:
 
     def watch_iterators(self) -> Callable[[], bool]:
         """Return a function that tells whether an iterator of the script has advanced since this call."""
-        held = Undo(self._snapshot_roots(), self._kept_ids(), copied_max=0).iterators()
+        held = Undo(self._snapshot_roots(), self.kept_ids(), copied_max=0).iterators()
         positions = [(iterator, position_of(iterator)) for _, iterator in held]
         return lambda: any(position_of(iterator) != position for iterator, position in positions)
 
@@ -205,7 +203,7 @@ class Script:
     def begin_pass(self, row_size: int) -> None:
         """Start a pass over a step's batches, of which the script has seen none yet.
 
-        `row_size`: of so many batches in a row, the script sees one; see `Loop.row_size`.
+        `row_size`: of so many batches in a row, the script sees one; see `Ranks.row_size`.
         """
         self.main_values.begin_step()
         self.changes.resumed_arrays.clear()
@@ -380,23 +378,24 @@ class Script:
         device: torch.device,
         own_paths: Collection[str] | None = (),
         *,
+        large_paths: Collection[str] = (),
         has_been_main: bool = False,
     ) -> None:
         """Send new workers the script's values that differ there, and the main worker's values. Collective.
 
-        A new worker keeps what it has at its `own_paths`; see `Changes.compare`.
+        A new worker keeps what it has at its `own_paths`; see `Changes.compare`. `large_paths` is that of `Ranks`.
         """
-        roots = self._roots()
+        roots = self.roots()
         self.changes.compare(
             group,
             survivors,
             newcomers,
             roots,
-            self._kept_ids(),
+            self.kept_ids(),
             device,
             self._recorder,
             own_paths and self._as_compared(own_paths),
-            self._as_compared(self.own_values.too_large),
+            self._as_compared(large_paths),
             has_been_main=has_been_main,
         )
         of_main = states.broadcast(
@@ -407,9 +406,9 @@ class Script:
 
     def _as_compared(self, own_paths: Collection[str]) -> list[str]:
         """Rename paths that begin at a framework's object, such as a callback, to those that `Changes.compare` uses."""
-        present = self.small_values(0).by_path if own_paths and self._held_by_framework else {}
+        present = self.small_values(0).by_path if own_paths and self.held_by_framework else {}
         first_paths = {id(value.thing): path for path, value in reversed(present.items())}
-        names = {name: first_paths.get(id(thing), name) for name, thing in self._held_by_framework.items()}
+        names = {name: first_paths.get(id(thing), name) for name, thing in self.held_by_framework.items()}
         return [names.get(root, root) + dot + rest for root, dot, rest in (path.partition(".") for path in own_paths)]
 
     def stored(self, *, is_in_step: bool = False) -> Any:
@@ -418,22 +417,22 @@ class Script:
         With `is_in_step`, they are for the main worker's successor, which goes on at this line and needs all, of any
         size.
         """
-        return self.changes.stored(self._roots(), self._kept_ids(), is_in_step=is_in_step)
+        return self.changes.stored(self.roots(), self.kept_ids(), is_in_step=is_in_step)
 
     def take_over(self, stored: Any) -> None:
         """Set the values that another worker has `stored` in the midst of a step, in the main worker's successor."""
-        self.changes.take_over(stored, self._roots(), self._kept_ids(), self._recorder)
+        self.changes.take_over(stored, self.roots(), self.kept_ids(), self._recorder)
 
     def restore(self, stored: Any, *, tells: bool) -> None:
         """Set the script's values from a checkpoint, after a resumed run's replay; with `tells`, report the result."""
-        self.changes.restore(stored, self._roots(), self._kept_ids(), self._recorder if tells else None)
+        self.changes.restore(stored, self.roots(), self.kept_ids(), self._recorder if tells else None)
 
     def restore_older(self, stored: Any, *, tells: bool) -> None:
         """Set the script's values from a checkpoint that has no journal."""
         if stored is None or self._is_off:
             return
         access = migrate.Access(objects.attributes_of, objects.set_attribute, objects.set_entries)
-        if (lacking := migrate.restore_variables(stored, self._roots(), access)) and tells:
+        if (lacking := migrate.restore_variables(stored, self.roots(), access)) and tells:
             worker_log.warning(f"the resumed run lacks what the script had changed of {format_paths(lacking)}")
 
 

@@ -10,7 +10,7 @@ PARTS = {
     "inspecting": "elaswave.script.variables.values.Values._leave_out_addresses",
     "capturing": "elaswave.script.variables.capture.watch.Watch.scan",
     "encoding": "elaswave.state.states.as_text",
-    "admitting": "elaswave.script.loop.membership.admission.Admission._pass_state",
+    "admitting": "elaswave.script.loop.membership.admission.Admission.pass_state",
     "reporting": "elaswave.script.loop.reports.Reports._size_fields",
     "storing": "elaswave.integrations.trainer.progress.Progress.state_dict",
 }

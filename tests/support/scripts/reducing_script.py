@@ -63,7 +63,7 @@ else:
 copies = os.environ.get("COPIES")
 if copies:
     limits = {"SMALL_BYTES": 0} | ({"HOST_BYTES_MAX": 0} if copies == "none" else {})
-    vars(import_module("elaswave.script.loop.ranks.step_copies")).update(limits)
+    vars(import_module("elaswave.integrations.ranks.step_copies")).update(limits)
 scores = []
 for step, x in enumerate(loader, 1):
     loss = model(x).square().mean()

@@ -81,7 +81,7 @@ class Places(TrainerCallback):
     def on_step_begin(self, *_, **__):
         reach("begin", 1)
         if "STALLED_SAVE" in os.environ:
-            trainer.job.member.engine.loop.checkpointing.saver.wait()
+            trainer.job.member.engine.loop.saver.wait()
 
     def on_pre_optimizer_step(self, *_, **__):
         reach("update", 1)

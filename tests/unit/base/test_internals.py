@@ -51,6 +51,7 @@ CHECKED_FOR = {
 OWN_NAMES = {"_next_batch", "_has_begun", "_journal_entry", "_take_journal_results", "_count_first"}
 OWN_NAMES |= {"_load_ahead", "_elaswave_origin", "_elaswave_preparation"}
 OWN_NAMES |= {"_before_backward", "_pass", "_round_hooks", "_begin_pass_anew", "_began_s"}
+OWN_NAMES |= {"_pauses", "_counts_first", "_pause_between_rounds", "_held", "_supply_ranks", "_stand_in"}
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
     "integrations/trainer/checkpoints.py": "_internal_call",  # an argument of the public `save_model`
@@ -62,7 +63,6 @@ NOT_RELIED_ON = {
     "engines/sharded/training.py": "_weight",
     "engines/sharded/gradients/loss_weighting.py": "_weight",
     "engines/sharded/collectives/process_group.py": "_engine",
-    "engines/sharded/recovery/single_worker_recheck.py": "_count_of",
     "integrations/accelerate/loaders.py": "_settings",
     "integrations/lightning/package.py": "_update_fabric_loader",
     "integrations/interface/runtime.py": "_any_loaded",

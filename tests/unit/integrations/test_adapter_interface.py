@@ -9,7 +9,7 @@ import pytest
 from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, outside_servers, runtime
 
 FOLDER = Path(runtime.__file__).parents[1]
-INTERFACE = ("interface/", "unedited/", "trial/", "doctor/")  # the last three install and observe adapters
+INTERFACE = ("interface/", "ranks/", "unedited/", "trial/", "doctor/")  # the last three install and observe adapters
 OF_ENGINES = ("sharding/", "deepspeed/", "accelerate/sharded.py", "lightning/sharding_options.py")
 OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py", "trainer/shard_io.py")
 OF_ENGINES += ("ewc_trainer.py",)
@@ -19,7 +19,7 @@ MAY_IMPORT = (
     "base config errors run state launch.launch_settings.adopt_timeout",  # utilities, which know no job
     "launch.worker.import_hooks",  # installs classes
     "script.data.streams script.data.epochs.BatchPosition script.once_store.Span script.loop.main_worker.trackers",
-    "script.data.rank_data script.data.order.length_of script.data.batches.digest_with_objects",
+    "script.data.order.length_of script.data.batches.digest_with_objects",
     "script.assigned script.data.batch_size script.variables.undo.Undo script.variables.objects.is_of_script",
     "engines.sharded.grid engines.sharded.fsdp.dtensors.local_slice_of",
     "communicator.torch_group.RUNTIME_CONNECT",

@@ -10,8 +10,8 @@ from support.lazy import Lazy
 from torch.utils.data import DataLoader, DistributedSampler
 
 from elaswave.errors import ConfigError
+from elaswave.integrations.ranks.collectives import passes
 from elaswave.integrations.trainer.attributes import mark_attributes
-from elaswave.script.loop.collectives import passes
 
 transformers, data_loader = Lazy("transformers"), Lazy("accelerate.data_loader")
 elastic = Lazy("elaswave.integrations.transformers")

@@ -67,5 +67,6 @@ def test_the_first_epoch_of_accelerate_knows_how_many_workers_the_script_expects
         for batch in loader:
             accelerator.backward(model(**batch)["loss"])
             optimizer.step()
-            seen.add((loop_of(job).engine.computes_alone, loop_of(job).script.is_batchwise, loop_of(job).row_size))
+            loop = loop_of(job)
+            seen.add((loop.engine.computes_alone, loop.script.is_batchwise, loop.ranks.row_size))
     assert seen == {(True, True, launched.initial_workers())}

@@ -14,8 +14,7 @@ from elaswave.engines.sharded.gradients.combined_sums import CombinedSums
 from elaswave.engines.sharded.gradients.sharded_sums import ShardedSums, axes_with_direct_sends
 from elaswave.engines.sharded.snapshots.committed import CommittedShards
 from elaswave.errors import PeerLost
-from elaswave.script.loop.gradients.rank_gradients import RETAINED_MAX
-from elaswave.script.loop.gradients.sums import Gradients
+from elaswave.script.loop.gradients.sums import RETAINED_MAX, Gradients
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.numerics.sums import Sums
 from elaswave.state.placeholders import is_sharded

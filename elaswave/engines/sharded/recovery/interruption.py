@@ -78,7 +78,7 @@ class Interruption(SnapshotComponent):
         if self._shards.has_changed(state) or engine.unregistered.find(state.tensors):
             return not engine.abandon_step()
         assert loop.status.present_step is not None
-        if loop.status.present_step._round_hooks is not None:  # a new worker would call those hooks alone
+        if loop.status.present_step._pauses:  # a new worker would call those hooks alone
             return not engine.abandon_step()
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed
         self._engine.failure_site.is_within_batches = True

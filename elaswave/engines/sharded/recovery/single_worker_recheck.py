@@ -43,10 +43,10 @@ class SingleWorkerRecheck(EngineComponent[ShardedCore]):
         engine = self._engine
         loop = self._loop
         has_framework = (
-            loop.status.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.are_called
+            loop.status.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.ranks.call_collectives
         )
         # the script counts something, such as tokens, over all batches first
-        counts_before_batches = loop.status.present_step is not None and loop.status.present_step._count_of is not None
+        counts_before_batches = loop.status.present_step is not None and loop.status.present_step._counts_first
         has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.registered.units)
         return not (
             engine.is_on_device or has_framework or counts_before_batches or has_buckets or engine.grid.mp_size > 1

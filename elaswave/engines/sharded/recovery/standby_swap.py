@@ -21,7 +21,7 @@ from elaswave.engines.sharded.core import EngineComponent
 from elaswave.engines.sharded.snapshots.flat_shards import buffer_bytes
 from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import Unrecoverable
-from elaswave.script.loop.steps.step import Step
+from elaswave.script.loop.steps.step_state import StepState
 
 SHARD_BYTES_MIN = 16 << 20  # smaller shards are resharded twice in less time than a replay takes
 ARRIVAL_S = 0.25  # a hot standby is a worker by then
@@ -42,7 +42,7 @@ class StandbySwap(EngineComponent[ShardedTraining]):
         self._num_votes_at_step_start = 0  # the workers' count of votes when the step began
         # where the script has asked for the step's first batch
         self._batch_loop_call_stack = list[tuple[CodeType, int]]()
-        self._step: Step | None = None  # during a recovery, the step that a standby could join
+        self._step: StepState | None = None  # during a recovery, the step that a standby could join
         self._last_waited_step = 0  # the last step in which the workers have waited for a standby
         self._was_too_slow = False  # a standby has missed its deadline, so none is waited for again
 
@@ -96,7 +96,7 @@ class StandbySwap(EngineComponent[ShardedTraining]):
     # -- in a recovery -----------------------------------------------------------------------------------------
 
     @contextmanager
-    def possible_in(self, step: Step | None) -> Iterator[None]:
+    def possible_in(self, step: StepState | None) -> Iterator[None]:
         """Let a recovery in this context wait for a standby, which then takes part in `step`, if one is given."""
         self._step = step
         try:

@@ -19,7 +19,7 @@ from elaswave.engines.sharded.snapshots.frozen_weights import FrozenShard, chang
 from elaswave.engines.sharded.snapshots.snapshot import Snapshot
 from elaswave.engines.sharded.training import ShardedTraining, SnapshotComponent
 from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
-from elaswave.script.loop.steps.step import Step
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.state.numerics.digests import Digests
 
 
@@ -57,7 +57,7 @@ class Commit(SnapshotComponent):
         self._loop.workers.group.barrier()  # synchronizes the workers as a step's vote would; see `store`
         self._snapshot_state()
 
-    def snapshot_step(self, step: Step, *, may_overlap: bool) -> None:
+    def snapshot_step(self, step: StepState, *, may_overlap: bool) -> None:
         """Advance the data position past a finished step, and snapshot the new shards. Collective; raises PeerLost.
 
         `may_overlap`: the script may begin the next step while the snapshot is copied, if this step allows that.
@@ -66,7 +66,7 @@ class Commit(SnapshotComponent):
         may_overlap = may_overlap and self._engine.snapshot_overlap.is_possible_after(step)
         loop.checks.comparison.commit()
         loop.move_to(step.number, next_batch=step._next_batch)
-        loop.ranks.sharded.capture_behind(step)  # the script's variables that differ between ranks
+        loop.ranks.sharded.capture_behind_step()  # the script's variables that differ between ranks
         began_s = self._member.recorder.clock.monotonic()
         if self._member.device == CPU:  # look for a failure now, as the slow copy comes before the next message
             self._member.communicator.poll()

@@ -44,7 +44,7 @@ from elaswave.engines.sharded.core import EngineComponent, ShardedCore
 from elaswave.engines.sharded.snapshots.committed import CommittedShards
 from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
 from elaswave.script.loop.status import StepRepetition
-from elaswave.script.loop.steps.step import Step
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.script.variables.undo import Undo
 
 SPREAD_FRACTION = (
@@ -133,7 +133,7 @@ class SnapshotOverlap(EngineComponent[ShardedCore]):
         """Note the workers' regular vote on a step's batches; any other vote makes the step wait for its snapshot."""
         self._expected_num_votes += 1
 
-    def is_possible_after(self, step: Step) -> bool:
+    def is_possible_after(self, step: StepState) -> bool:
         """Return whether the next step may begin before this step's snapshot is copied, as far as this worker knows.
 
         A failure would then repeat this step, so it must have had no side effects: no evaluation, checkpoint or work of
@@ -153,7 +153,7 @@ class SnapshotOverlap(EngineComponent[ShardedCore]):
             return False
         return not loop.replayed.inspector.has_iterators_around_steps()
 
-    def note_step(self, step: Step) -> None:
+    def note_step(self, step: StepState) -> None:
         """Record a finished step: it is pending while its snapshot is still being copied, and final otherwise.
 
         If the step was computed again after a failure, this also gives the script's variables back the values that they

@@ -18,12 +18,13 @@ from elaswave.integrations.interface.evaluation.rounds_outside import OutsideRan
 from elaswave.integrations.interface.exchange import check_storable
 from elaswave.integrations.interface.launched import loading_as_rank, world
 from elaswave.integrations.interface.places import ImitatedRank
+from elaswave.integrations.ranks.collectives.passes import Call, KnownResults, Report, SpeculativeBatch, after_pass
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.job import Job, loop_of
 from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
-from elaswave.script.loop.collectives.passes import Call, KnownResults, Report, SpeculativeBatch, after_pass
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.steps.evaluation import share_list
 from elaswave.state import rng_resharding
@@ -286,5 +287,5 @@ def _exchange(loop: Loop, rank: int, name: str, value: Any) -> list[Any] | None:
     check_storable(name, value)
     if not loop.status.step_is_abandoned:
         with suppress(PeerLost):
-            return [part for _, part in loop.ranks.gather_by_rank(f"calls {name} in an evaluation", rank, value)]
+            return [part for _, part in ranks_of(loop).gather_by_rank(f"calls {name} in an evaluation", rank, value)]
     return None

@@ -23,9 +23,11 @@ from elaswave.integrations.interface.loops.rank_reading import RankReading
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 from elaswave.integrations.interface.loops.training_position import TrainingPosition
 from elaswave.integrations.interface.wrapped_models import offer_module
+from elaswave.integrations.ranks.rank_data import rank_data_of
+from elaswave.integrations.ranks.ranks import ranks_of
+from elaswave.integrations.ranks.steps.step import of_ranks
 from elaswave.job import Job, loop_of
 from elaswave.launch.worker.status import this_worker
-from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import clear_gradients
 from elaswave.script.loop.kind import Driver, LoopKind
@@ -192,7 +194,7 @@ class BatchwiseTraining:
             if self._step is not None:
                 self.present_round = self._batches_before(self._step)
                 script_loop.begin_batch(next(frames_above(0)), self.present_round - skipped)
-                loop_of(self.job).ranks.sharded.feeding_ids = script_loop.feeding_ids
+                ranks_of(loop_of(self.job)).sharded.feeding_ids = script_loop.feeding_ids
             self._script_loop = script_loop
             try:
                 yield to_device(batch)
@@ -211,7 +213,7 @@ class BatchwiseTraining:
         """Cancel the current step, if the script leaves its loop before the step's first backward pass."""
         if self._step is not None and self._is_step_untouched:
             loop = loop_of(self.job)
-            loop.carried_gradients.hide()
+            ranks_of(loop).carried_gradients.hide()
             self._batches.close()
             loop.take_back_pass()
 
@@ -270,7 +272,7 @@ class BatchwiseTraining:
             as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
             loads_by_rank=self.reading.is_by_rank,
         )
-        loop.carried_gradients.hide()
+        ranks_of(loop).carried_gradients.hide()
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch, limit=limit)
         self.is_training = self._has_entered = True
         try:
@@ -282,7 +284,7 @@ class BatchwiseTraining:
         finally:
             if self._step is not None and self._is_behind_batches:  # the script has left its loop
                 self._carry_gradients()
-            loop.carried_gradients.show()
+            ranks_of(loop).carried_gradients.show()
             self._step = None
             self.loader_epochs.end_training()
             self.is_training = False
@@ -318,7 +320,7 @@ class BatchwiseTraining:
         self._is_step_untouched = True
         self._next_batch = next(self._batches, NO_BATCH)
         if self._next_batch is not NO_BATCH:
-            loop.carried_gradients.show()
+            ranks_of(loop).carried_gradients.show()
         while self._next_batch is not NO_BATCH:
             yield from self._offer_batch(self._next_batch)
         if not (self._are_gradients_used or loop.replay.is_on):
@@ -351,7 +353,7 @@ class BatchwiseTraining:
         self._is_behind_batches = False
         is_unused = self.can_carry_gradients and not self._are_gradients_used
         this_worker.is_accumulating = is_unused and loop.member.step < ACCUMULATED_MAX
-        loop.carried_gradients.end_step(is_unused=is_unused)
+        ranks_of(loop).carried_gradients.end_step(is_unused=is_unused)
 
     def _offer_batch(self, batch: Any) -> Iterator[Any]:
         """Yield a batch to the script's loop, and then check what the loop's body has done with it.
@@ -367,7 +369,7 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         yield batch
         role.end_main_tasks()
-        if self._awaits_backward and loop.collectives.has_called and self.accumulate == 1:
+        if self._awaits_backward and ranks_of(loop).collectives.has_called and self.accumulate == 1:
             self._skip_batch()
         loop.script.end_iteration()
         if self._awaits_backward:
@@ -408,7 +410,7 @@ class BatchwiseTraining:
         All ranks would have left out their batches, as they have the same result of the collective.
         """
         assert self._step is not None
-        loop_of(self.job).carried_gradients.hide()
+        ranks_of(loop_of(self.job)).carried_gradients.hide()
         if self._last_output is not None:  # the others need this worker's shards for their backward passes
             self._last_output.backward(torch.zeros_like(self._last_output))
         self._step.log(**{SKIPPED: 1})
@@ -433,10 +435,10 @@ class BatchwiseTraining:
             loop.script.snapshot_before_batch(is_first_batch=True)  # the rest of the loop's body leaves no trace
         if self._next_batch is NO_BATCH:
             self._is_behind_batches = True
-            loop.carried_gradients.add()
-            loop.ranks.step_copies.after_backward()
+            ranks_of(loop).carried_gradients.add()
+            ranks_of(loop).step_copies.after_backward()
         elif self.shows_rank_gradients:
-            self._step._pass.rank_gradients.show()
+            of_ranks(self._step)._held.of_rank.show()
 
     def _learning_rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
@@ -450,11 +452,11 @@ class BatchwiseTraining:
         if self._step is not None and self._awaits_backward:
             self._checks.check_branch()
             self._checks.take_back_gradients(self._step)
-            loop_of(self.job).carried_gradients.hide()
-            factor *= self._step._before_backward()
+            ranks_of(loop_of(self.job)).carried_gradients.hide()
+            factor *= of_ranks(self._step)._before_backward()
         loop = loop_of(self.job) if self.is_training else None
         # A collective in the backward pass may have to wait.
-        is_in_one_thread = loop is not None and loop.ranks.are_several and loop.collectives.has_called
+        is_in_one_thread = loop is not None and loop.ranks.are_several and ranks_of(loop).collectives.has_called
         with torch.autograd.set_multithreading_enabled(False) if is_in_one_thread else nullcontext():
             backward(loss if factor == 1.0 else loss * factor)
         self._after_backward(loss)
@@ -497,7 +499,7 @@ class BatchwiseTraining:
         if not (self.is_training and self.is_step_complete and loop_of(self.job).ranks.are_several):
             return computed
         call_site = str([(code.co_qualname, line) for code, line in place_in_script()[:1]])
-        return loop_of(self.job).ranks.logged_norm(call_site, computed)
+        return ranks_of(loop_of(self.job)).logged_norm(call_site, computed)
 
     def weigh(self, count: float | torch.Tensor) -> None:
         if self._step is not None:

@@ -13,6 +13,8 @@ from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
 from elaswave.integrations.interface.loops.rank_reading import RankReading
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
+from elaswave.integrations.ranks.ranks import ranks_of
+from elaswave.integrations.ranks.steps.step import of_ranks
 from elaswave.job import Job, loop_of
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.worker.status import this_worker
@@ -113,7 +115,7 @@ class LoopChecks:
             )
             reason = f"gradients can't add up over batches {where}"
             raise NotElastic("optimizer.step()", missing, reason, LET_ACCUMULATE.format(backward=self._backward_name))
-        if loop.carried_gradients.are_edited():
+        if ranks_of(loop).carried_gradients.are_edited():
             role.refuse(NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS))
 
     def take_back_gradients(self, step: Step) -> None:
@@ -121,7 +123,7 @@ class LoopChecks:
 
         Raises NotElastic if the script has edited them for only some ranks.
         """
-        is_edited = step._pass.rank_gradients.take_back()
+        is_edited = of_ranks(step)._held.of_rank.take_back()
         if is_edited is not None and self._edits.setdefault(self._training.present_round, is_edited) != is_edited:
             raise NotElastic(".grad", "changed between the batches of only some ranks", *EDITS_BY_COUNTER)
 
@@ -132,7 +134,7 @@ class LoopChecks:
         a branch that was taken because of them can't be undone.
         """
         loop = loop_of(self._training.job)
-        may_accumulate = loop.carried_gradients.is_on or not loop.optimizer_hooks.last_stepped
+        may_accumulate = ranks_of(loop).carried_gradients.is_on or not loop.status.last_stepped
         if loop.ranks.are_real or loop.replay.is_on or not (may_accumulate and self._training.can_carry_gradients):
             return
         place = place_in_script()
@@ -149,7 +151,7 @@ class LoopChecks:
         if refusal is None:
             return
         loop = loop_of(self._training.job)
-        loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or refusal
+        ranks_of(loop).why_unshrinkable = loop.ranks.why_unshrinkable or refusal
         if loop.ranks.are_real or loop.gradients.are_retained or loop.replay.is_on:
             return
         if not (self._training.is_resumed or this_worker.has_earlier_work):

@@ -29,6 +29,7 @@ from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.script_loop import formats_result, takes_one_batch
 from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
 from elaswave.integrations.interface.places import ScriptRegion
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.job import loop_of
 from elaswave.script.variables.objects import frames_above, is_of_script
 
@@ -205,7 +206,7 @@ class Loader:
                 if not self._will_be_divided(told):
                     role.refuse(difference)
                 loop = loop_for_kept_models(self._training.job)
-                loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or difference
+                ranks_of(loop).why_unshrinkable = loop.ranks.why_unshrinkable or difference
 
     def _will_be_divided(self, length: int) -> bool:
         """Return whether this rank's shard of an evaluation has `length` batches, while every rank has a worker."""

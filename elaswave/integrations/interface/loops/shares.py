@@ -31,6 +31,7 @@ from elaswave.integrations.interface.evaluation import early_weights
 from elaswave.integrations.interface.launched import evaluations, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.places import ScriptRegion
+from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.job import loop_of
 from elaswave.launch.worker import arrival
 from elaswave.script.loop.loop import Loop
@@ -127,7 +128,7 @@ def begin(stage: Stage, training: BatchwiseTraining) -> None:
     elif stage is Stage.SHARDED:
         loop.close_left_step()
     if stage is Stage.REAL_RANKS or (stage is Stage.SHARDED and not loop.is_catching_up):
-        loop.ranks.begin_evaluation()
+        ranks_of(loop).begin_evaluation()
     evaluations.begin_share()
 
 

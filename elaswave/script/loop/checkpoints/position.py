@@ -1,25 +1,23 @@
 """The position of a loop, for the checkpoints that scripts and frameworks write themselves."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
+from elaswave.script.loop.core import LoopCore
 from elaswave.state.checkpoint import migrate
 from elaswave.state.rng_resharding import key_of
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 Position = Mapping[str, Any]  # see `Job.position`
 
 
-def position_for_framework(loop: "Loop") -> dict[str, Any] | None:
+def position_for_framework(loop: LoopCore) -> dict[str, Any] | None:
     """Return the loop's position for the checkpoints of a framework, or None before a loop; see `go_on`."""
     return _position(loop) | start_seed.marks() if loop.member.is_in_job else None
 
 
-def go_on(loop: "Loop", loader: Any, position: Position) -> int | None:
+def go_on(loop: LoopCore, loader: Any, position: Position) -> int | None:
     """Resume the next loop over this data loader from a `position` that a framework's checkpoint contains.
 
     Returns the argument `epoch` for `steps`: after other loops of a job, this one takes the order of the first.
@@ -35,7 +33,7 @@ def go_on(loop: "Loop", loader: Any, position: Position) -> int | None:
     return 0
 
 
-def position_for_script(loop: "Loop") -> dict[str, Any]:
+def position_for_script(loop: LoopCore) -> dict[str, Any]:
     """Return the loop's position with the scales of the gradient sums; see `Job.position`.
 
     The last digits of a step's gradients depend on these scales.
@@ -43,7 +41,7 @@ def position_for_script(loop: "Loop") -> dict[str, Any]:
     return _position(loop) | {"exponents": loop.gradients.exponents}
 
 
-def _position(loop: "Loop") -> dict[str, Any]:
+def _position(loop: LoopCore) -> dict[str, Any]:
     """Return where the loop is in its steps and data, with the seed and rules needed to go on from there.
 
     The present step counts as done once all its batches are computed.

@@ -22,7 +22,6 @@ import weakref
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from elaswave.base import omissions
 from elaswave.base.clock import Deadline
@@ -36,17 +35,13 @@ from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.exit_report import is_refusal, report_of
 from elaswave.launch.worker.status import FALLBACK_STEPS_MAX, this_worker
 from elaswave.run.events import StepPart
+from elaswave.script.loop.core import LoopCore
 from elaswave.script.variables import losses
 from elaswave.state.checkpoint import kept_file
 from elaswave.state.placeholders import is_sharded
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-
 REFUSED_FILE = "refused"  # in the run folder: the job is ending, and a worker has begun to save
 FAILED_FILE = "failed"  # in the run folder: the script has raised an error in a worker
-VARIABLES_FOLDER = "variables-{}-{}-{}"  # in the run folder: those of each rank, at the safe point of this number
-LACKS_RANKS = "the checkpoint has only one rank's variables"
 VERDICT_S = 2.0  # how long a worker with an error waits to hear that the job ends; the others wait as long for it
 CHANGE_REFUSED = "Change what is refused, and continue with"
 MEND_ERROR = "If the job ends with this error, mend it, and continue with"
@@ -56,7 +51,7 @@ WEIGHTS_FILE = "weights.pt"
 class LateRefusal:
     """Saves the last step, or at least the weights, when a refusal or an error of the script ends the job."""
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: LoopCore) -> None:
         self._loop = loop
         self._is_done = False
         self._remedy = CHANGE_REFUSED
@@ -183,10 +178,10 @@ class LateRefusal:
         member.checkpoints.stop_estimate.begin_saving()
         if not member.has_finished:
             member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
-            self._collect_variables(folder, is_first=is_first)
+            self._loop.ranks.collect_through_files(folder, VERDICT_S * is_first)
         if not engine.computes_alone and not member.has_finished:  # each has a snapshot of its shard
             engine.forget_pending_step()
-            self._loop.move_to(self._loop.checkpointing.saver.step)
+            self._loop.move_to(self._loop.saver.step)
             self._save_checkpoint("")
         elif is_first and engine.has_whole_state:
             try:
@@ -196,19 +191,6 @@ class LateRefusal:
                     self._save_weights(folder / WEIGHTS_FILE)
         elif is_first:
             self._save_weights(folder / WEIGHTS_FILE)
-
-    def _collect_variables(self, folder: Path, *, is_first: bool) -> None:
-        """Gather every rank's script variables, through files, on the worker that writes the emergency checkpoint.
-
-        That worker `is_first`. This is only for an unsharded model.
-        """
-        ranks = self._loop.ranks
-        if ranks.are_several and (point := ranks.snapshots.point) is not None:
-            with omissions.tolerated(LACKS_RANKS):
-                ranks.snapshots.collect_through_files(
-                    folder / VARIABLES_FOLDER.format(*point.serial), VERDICT_S * is_first
-                )
-                ranks.is_waiting = bool(ranks.snapshots.for_checkpoint)  # so these are saved, not the present ones
 
     def close_open_step(self) -> str:
         """Count or drop an unfinished step before a last checkpoint, and return a caveat for the message.
@@ -222,7 +204,7 @@ class LateRefusal:
         if not (step.whole and loop.has_updated_in_step):
             if step.passes and not step.whole:
                 loop.buffers.end_batch(None)
-            is_undone = bool(self._loop.ranks.snapshots.for_checkpoint) and not step.whole
+            is_undone = loop.ranks.are_collected and not step.whole
             return "" if is_undone else f", with what the script has changed in step {step.number}"
         loop.move_to(step.number, next_batch=step._next_batch)
         return ", without what the script would still have changed in that step"
@@ -232,7 +214,7 @@ class LateRefusal:
         self._is_done = True
         checkpoints = self._loop.member.checkpoints
         checkpoints.set_format(checkpoints.format._replace(prune=lambda *_: None))  # no pruning of older ones
-        self._loop.checkpointing.last_step.save()
+        self._loop.ranks.save_last_step(self._loop.saver.save)
 
     def _save_checkpoint(self, caveat: str) -> None:
         """Write the last checkpoint, and log the command that resumes from it.

@@ -1,11 +1,11 @@
-"""Decides when a training loop saves its state, what is in the checkpoint, and which one it resumes from."""
+"""Writes the unsharded state of a loop to checkpoints, and reads it to resume."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -13,7 +13,6 @@ from elaswave.base.device import CPU, never_used_memory
 from elaswave.base.device_copies import record_event
 from elaswave.base.log import log
 from elaswave.communicator.group import Group
-from elaswave.config import LOOP_MODEL_NAME
 from elaswave.core.checkpoints import (
     Content,
     changed_settings,
@@ -23,201 +22,24 @@ from elaswave.core.checkpoints import (
     print_origin,
     why_other_training,
 )
-from elaswave.errors import ConfigError, ElasWaveError
+from elaswave.core.member import Member
 from elaswave.launch.unedited import start_seed
-from elaswave.launch.worker import arrival
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import KeptObjects
-from elaswave.script.loop.checkpoints.last_step import LastStep
-from elaswave.script.loop.checkpoints.refusals import LateRefusal
-from elaswave.script.loop.checkpoints.state import inherit_script_state
 from elaswave.script.loop.kind import BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY
 from elaswave.script.replay.verification import read_reference
 from elaswave.state import state_copies
 from elaswave.state.checkpoint import folders, kept_file, migrate
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
-from elaswave.state.checkpoint.manifests import RESUME_SETTING, SEED_SETTING, Manifest, read_manifest
-from elaswave.state.rng_resharding import key_of
-
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
-    from elaswave.script.loop.loop import Loop
-
+from elaswave.state.checkpoint.manifests import SEED_SETTING, Manifest, read_manifest
 
 COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some of it may lie in pieces
 
 
-class Checkpointing:
-    """Decides when a loop saves a checkpoint, and holds what a resumed run has read from one.
-
-    Attributes:
-        saver: writes and reads the checkpoints; the engine sets it.
-        last_step: keeps what the checkpoint of a finished training needs.
-        late_refusal: saves when a refusal or an error of the script ends the job.
-        loaded_state: the state in the checkpoint that an initial worker has read, until the loop that it belongs to has
-            begun.
-        inherited_script_state: the script's own values in that checkpoint, kept for as long.
-        older_batches_per_step: the batches per step of a checkpoint that doesn't name its next batch; 0 if that is
-            unknown.
-    """
-
-    saver: "StateSaver"
-
-    def __init__(self, loop: "Loop") -> None:
-        """Set up a training loop's checkpoint decisions, including the saves after its last step and after an error."""
-        self._loop = loop
-        self.last_step = LastStep(loop)
-        self.late_refusal = LateRefusal(loop)
-        self.loaded_state: Mapping[str, Any] | None = None
-        self.inherited_script_state: Mapping[str, Any] = {}
-        self.older_batches_per_step = 0
-
-    def save_if_due(self) -> None:
-        """Save a checkpoint after a step if one is due, and let the check of resumed runs record the step."""
-        loop = self._loop
-        loop.replayed.verification.record(is_noisy=loop.gradients.is_noisy)
-        if loop.member.checkpoints.is_due(loop.member.step):
-            loop.replayed.verification.note_checkpoint()
-            self.save_step()
-
-    def save_step(self) -> None:
-        """Save a checkpoint of the last step; all active workers call this, and retry after a failure.
-
-        A failed rank has not ended the step, so the checkpoint is then postponed until its replacement has joined.
-        """
-        loop = self._loop
-
-        def attempt() -> None:
-            loop.ranks.owes_checkpoint = bool(loop.ranks.missing)
-            if loop.ranks.owes_checkpoint:
-                return
-            if self.saver.in_background:
-                self._write_state(lambda: self.saver.start_saving(loop.status.weights_digest))
-            else:
-                self._save_now()
-
-        loop.workers.run_together(attempt)
-
-    def save_last(self) -> None:
-        """Save the state when no further step follows, if checkpoints are on and it is not saved yet."""
-        loop = self._loop
-        if loop.member.checkpoints.is_unsaved(loop.member.step, loop.workers.group, self.saver.timeout_s):
-            self._save_now()
-        loop.member.ownership.check()
-        if loop.workers.is_first:
-            loop.member.checkpoints.drop_older()
-
-    def _save_now(self) -> None:
-        self._write_state(self.saver.write_last_step)
-        self.saver.finish_saves(self._loop.workers.group)
-
-    def _write_state(self, write: Callable[[], None]) -> None:
-        """Gather the ranks' variables and the state, and call `write` on the workers that write checkpoints.
-
-        Collective.
-        """
-        loop = self._loop
-        if loop.ranks.are_several and not loop.ranks.is_waiting:
-            at_exit = self.last_step.rank_variables if loop.replay.has_stored_exit else {}
-            loop.ranks.snapshots.collect_through_group(at_safe_point=bool(at_exit), earlier=at_exit)
-        loop.ranks.sharded.collect(is_past_loop=self.last_step.values is not None)
-        with loop.engine.whole_state():
-            if loop.engine.writes_checkpoints:
-                write()
-
-
-def try_folders(loop: "Loop", group: Group | None) -> None:
-    """Test the folders that the job will write to, before a training begins.
-
-    All members of the group call this; raises ConfigError.
-    """
-    writes = loop.workers.has_state and loop.engine.writes_checkpoints and loop.checkpointing.saver.has_part
-    loop.member.folder_trial.run(group, writes=writes)
-
-
-def start_training(loop: "Loop") -> int:
-    """Begin a training in which no member has the state: read a checkpoint, or keep the script's initial state.
-
-    Returns the index of the loop that the state belongs to.
-    """
-    training = loop.member.config.training
-    loop.checkpointing.saver.informs_user = loop.workers.is_first
-    state = loop.checkpointing.saver.resume(
-        loop.cursor.script_seed,
-        None if loop.engine.computes_alone else loop.workers.group,
-        is_reviewed=loop.checks.rechecks.referee.going_back.search is not None,
-    )
-    loop.checkpointing.loaded_state = state
-    loop.status.is_initial_worker = True
-    seeds = loop.boundaries.entry.own_seeds
-    if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
-        seeds = [loop.cursor.script_seed, *seeds]
-    if seeds:
-        loop.move_to(loop.member.step, seed=key_of(training.seed, *seeds))
-    if state is None:
-        return loop.status.index
-    if loop.status.has_skipped_epochs and state["loop"] != loop.status.first_index:
-        why = "is another one than `job.resume_epoch()` has found, before the data was known; name it by its path"
-        raise ConfigError(RESUME_SETTING, str(loop.member.checkpoints.origin), why)
-    inherit_script_state(loop, state)
-    return state["loop"]
-
-
-def loop_to_resume(loop: "Loop") -> int:
-    """Return the index of the loop whose checkpoint the training will resume from, or 0 if there is none.
-
-    The data isn't known yet at this point.
-    """
-    origin = _origin_by_model(loop, loop.checkpointing.saver.damage_of)
-    return 0 if origin is None else kept_file.loop_index_of(origin)
-
-
-def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
-    """Return the manifest's scalars, such as the initial seed, of the checkpoint that the run will resume.
-
-    The script's data may depend on them; see `start_seed`. This is read before the checkpoint is loaded. The result is
-    empty if there is no checkpoint, or if it can't be used; the first worker reports such a checkpoint.
-    """
-    with suppress(ElasWaveError, OSError):
-        if not arrival.is_late() and (origin := _origin_by_model(loop, folders.unchecked)) is not None:
-            return read_manifest(origin).scalars
-    return {}
-
-
-def marks_for_shapes(member: "Member", shapes: set[tuple[int, ...]]) -> Mapping[str, Any] | None:
-    """Return the manifest's scalars of the checkpoint that a model with these parameter shapes will resume, if any.
-
-    This is for an adapter that needs them before the job keeps that model.
-    """
-    with suppress(ElasWaveError, OSError):
-        origin = _origin_for(member, lambda saved: shapes <= {*map(tuple, saved.shapes.values())}, folders.unchecked)
-        return None if origin is None else read_manifest(origin).scalars
-    return None
-
-
-def _origin_by_model(loop: "Loop", damage_of: folders.DamageCheck) -> Path | None:
-    """Return the checkpoint to resume from, or None, for callers that don't know the data yet.
-
-    With `auto`, the shapes of the model identify it. `damage_of` checks whether a candidate is damaged.
-    """
-    return _origin_for(loop.member, lambda manifest: _has_model(manifest, loop.kept), damage_of)
-
-
-def _origin_for(member: "Member", has_model: Callable[[Manifest], bool], damage_of: folders.DamageCheck) -> Path | None:
-    """Return the checkpoint to resume from, or None. With `auto`, only one whose manifest `has_model` qualifies."""
-    wanted = member.restart.checkpoint or member.config.checkpoint.resume
-    if wanted != folders.AUTO:
-        return folders.resolve(wanted, member.run_folder, damage_of) if wanted else None
-    model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
-    config = member.config.model_copy(update={"model": model})
-    differs = lambda manifest: "" if has_model(manifest) else "of another model"  # noqa: E731
-    return folders.find_resumable(config, member.run_folder, differs, member.training_index, damage_of)
-
-
-def _has_model(manifest: Manifest, kept: KeptObjects) -> bool:
+def has_kept_models(manifest: Manifest, kept: KeptObjects) -> bool:
     """Return whether a checkpoint has all parameters of the kept models, in the same shapes. It may have more."""
     shapes = {name: tuple(shape) for name, shape in manifest.shapes.items()}
     return all(shapes.get(name) == shape for name, shape in kept.shapes().items())
@@ -231,7 +53,7 @@ class StateSaver:
         damage_of: checks a checkpoint that the run may resume from; it reads each only once.
     """
 
-    def __init__(self, member: "Member", kept: KeptObjects, state: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, member: Member, kept: KeptObjects, state: Callable[[], dict[str, Any]]) -> None:
         """Prepare to save and load checkpoints of replicated (unsharded) training state, which `state` returns."""
         self._member = member
         self._checkpoints = member.checkpoints
@@ -434,7 +256,7 @@ class StateSaver:
         A checkpoint may contain more models, from a later loop. Some scripts choose a new seed whenever they start, so
         the seed is compared only if the checkpoint's training has done its last step.
         """
-        same_model = _has_model(manifest, self._kept)
+        same_model = has_kept_models(manifest, self._kept)
         settings = self._settings(script_seed)
         if manifest.step < manifest.setting("training", "steps"):
             settings.pop(SEED_SETTING, None)

@@ -30,7 +30,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.base.device_copies import PendingRead
 from elaswave.core.recheck.checker import CorruptionChecker, CorruptionResponse, RecomputedBatch
@@ -38,13 +38,11 @@ from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check, checks_of_newcomers, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, unchecked
-from elaswave.launch.worker.status import this_worker
+from elaswave.script.loop.checks.comparison import StateComparison
+from elaswave.script.loop.core import LoopCore
 from elaswave.script.variables.objects import is_of_script
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.digests import Digests, combine
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 UNREPEATED = -1  # in place of two different digests of one worker, of which at least one is wrong
 
@@ -76,9 +74,10 @@ class Rechecks:
         is_hurried: the present step is offered again after a failure, as all workers know.
     """
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: LoopCore, comparison: StateComparison) -> None:
         """Set up the detection of silent data corruption: workers recompute each other's batches and compare hashes."""
         self._loop = loop
+        self._comparison = comparison
         self.referee = CorruptionChecker(loop.member)
         self.pending: list[Recheck] = []
         self.num_compared = 0
@@ -129,7 +128,7 @@ class Rechecks:
         ranks = self._loop.ranks
         if checks is NO_CHECKS:
             return checks
-        if not (self._can_swap_batches and self._may_repeat_batches):
+        if not (self._can_swap_batches and ranks.may_repeat_batches):
             return replace(checks, batches=())
         if (of_newcomers := self._checks_of_newcomers(step, num_batches)) is not None:
             return of_newcomers
@@ -164,25 +163,6 @@ class Rechecks:
         ):
             return None
         return checks_of_newcomers(new_worker_indices, num_owners, len(ids))
-
-    @property
-    def _may_repeat_batches(self) -> bool:
-        """Whether batches may be computed a second time to detect silent data corruption.
-
-        While a framework's script has all ranks, they may only on request. A framework's loop also checks new
-        workers, and scripts that import their adapter. They never may if the batches of the script's own loop call
-        collectives.
-        """
-        loop = self._loop
-        ranks = loop.ranks
-        if loop.collectives.are_called and loop.script.is_batchwise:
-            return False
-        if loop.status.kind.is_of_framework:
-            is_wanted = self.referee.is_asked_for or self.referee.check_state.newcomers_in(loop.member.step + 1)
-            return bool(is_wanted) or not (ranks.are_own and this_worker.is_unedited)
-        return not ranks.are_own or (
-            self.referee.is_asked_for and loop.member.has_committed_step and not ranks.why_unshrinkable
-        )
 
     def _chance_of_check(self) -> float:
         """Return the probability that a step of the present size is picked for a random recheck."""
@@ -322,7 +302,7 @@ class Rechecks:
         digests = {state["weights"] for state in states} - {""}
         if len(digests) == 1:
             return self.referee.rule_on_weights(loop.workers, int(digests.pop(), 16))
-        if not digests or not self.referee.share or (wrong := loop.checks.comparison.find_wrong_update(states)) is None:
+        if not digests or not self.referee.share or (wrong := self._comparison.find_wrong_update(states)) is None:
             return None
         worker_id, parameter = wrong
         verdict = Verdict(Cause.PROCESSOR, (worker_id,))

@@ -33,6 +33,7 @@ from elaswave.state.numerics.sums import Sums
 from elaswave.state.numerics.sums_by_dtype import make_sums
 from elaswave.state.placeholders import is_sharded
 
+RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
 NARROWED = "narrowed_sums"  # key in the states and positions of a run whose exact sums did not fit in memory
 CARRY_NOTHING = (
     "Carry nothing from one batch to the next: make a counter a buffer; make generators before the training; join two "

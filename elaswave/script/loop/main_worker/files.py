@@ -10,12 +10,13 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
 from elaswave.base.user_code import name_of
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
+from elaswave.script.loop.checked import CheckedLoop
 from elaswave.script.loop.checkpoints.position import position_for_script
 from elaswave.script.loop.gradients.saved_scales import with_scales
 from elaswave.script.loop.main_worker.main_restart import main_restart
@@ -30,21 +31,16 @@ from elaswave.script.loop.main_worker.succession import as_successor
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state.checkpoint import folders, kept_file
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-
-
 WRITTEN_MAX = 64
 
 
 class Files:
     """Files that a script lets one worker write for all; they exist on return, even if workers are lost meanwhile."""
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: CheckedLoop) -> None:
         """Track the files that the main worker writes for all workers by `job.save`, and `job.on_main`'s results."""
         self._loop = loop
         self._saved_paths: list[str] = []  # where the last values of `save` lie, the newest last
-        self._num_saves = 0  # values that the job has saved
         self._saving_run = ""  # folder of the run that has saved the last one
         self._links: dict[Path, Path] = {}  # files in this worker's own folder, and those that they stand for
         self._missed_path: Path | None = None  # own path of the last value that was saved before this worker took part
@@ -85,7 +81,7 @@ class Files:
                 raised.append(error)
                 return [None, f"{type(error).__name__}: {error}"]
 
-        if loop.replay.is_following and not loop.ranks.catch_up.join_here():
+        if loop.replay.is_following and not loop.ranks.join_here():
             main_tasks.pass_point(f"job.on_main for {name}")
             if as_successor.is_main and loop.replay.is_at_pending:
                 as_successor.result = try_work()
@@ -112,7 +108,7 @@ class Files:
             return rows[workers.ids.index(loop.status.main_id)]
 
         try:
-            with loop.ranks.unrecorded_wait():
+            with loop.ranks.noting_shrinking(), loop.replay.unrecorded():
                 value, why = workers.run_together(attempt)
         except PeerLost:  # the step will be offered again, and what it gets until then doesn't count
             return self._results_of_main.get(name)
@@ -147,7 +143,7 @@ class Files:
                 *(other for other in self._saved_paths if other != str(written_path)),
                 str(written_path),
             ][-WRITTEN_MAX:]
-            self._num_saves += 1
+            self._loop.status.num_saves += 1
             self._first_path = self._first_path or str(written_path)
             self._saving_run = str(self._loop.member.run_folder)
             self._unlink_deleted()
@@ -161,7 +157,7 @@ class Files:
             why = "the state is sharded, and the job has ended; call it within `with ew.join() as job:`"
             raise ConfigError("job.save", str(path), why)
         if loop.workers.has_state or as_successor.is_main:  # a new worker has only followed the script
-            write = loop.checkpointing.saver.write if value is None else partial(self._save_value, value=value)
+            write = loop.saver.write if value is None else partial(self._save_value, value=value)
             outside.save(self._in_substitute_folder(path), write)
 
     def _save_value(self, path: Path, value: Any) -> None:
@@ -170,15 +166,11 @@ class Files:
         steps_done = position["step"] - position["before"]
         kept_file.save(path, with_scales(value, steps_done, position["exponents"], self._loop.kernels.attention))
 
-    @property
-    def has_saved(self) -> bool:
-        return self._num_saves > 0
-
     def state(self) -> dict[str, Any]:
         """Return where and how often `save` has written values, so that a new worker can find those files."""
         return {
             "written": self._saved_paths,
-            "saves": self._num_saves,
+            "saves": self._loop.status.num_saves,
             "run": self._saving_run,
             "first": self._first_path,
         }
@@ -187,7 +179,7 @@ class Files:
         """Load what `state` has returned. Older checkpoints have no such state, and give None."""
         if state is not None:
             self._saved_paths = [*state["written"]]
-            self._num_saves = state["saves"]
+            self._loop.status.num_saves = state["saves"]
             self._saving_run = state["run"]
             self._first_path = state.get("first", "")
 
@@ -225,7 +217,7 @@ class Files:
 
     def _own_path_of_last_save(self) -> Path | None:
         """Return where this worker's script would have put the job's last saved value; None if that isn't known."""
-        if self._missed_path is None or self._missed_saves == self._num_saves:
+        if self._missed_path is None or self._missed_saves == self._loop.status.num_saves:
             return self._missed_path
         # The replay has skipped some saves, but never the first, whose two paths show how the folders correspond.
         own_first = self._first_missed_path
@@ -279,7 +271,7 @@ class Files:
         due = self._due_checkpoints
         self._due_checkpoints = []
         for path in due:
-            self._write(path, self._loop.checkpointing.saver.write, is_checkpoint=True)
+            self._write(path, self._loop.saver.write, is_checkpoint=True)
 
     def _write(self, path: Path, write: Callable[[Path], None], *, is_checkpoint: bool = False) -> Path | None:
         """Let the first worker write a file, or the next one if that is lost; returns where it is, once it exists.

@@ -24,20 +24,16 @@ message says so: in `job.on_main`, when the job is told to stop, if the state ca
 model's job has ended.
 """
 
-from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.base.topology import View
 from elaswave.core.collective_backend import gather_json
-from elaswave.core.waiting import WaitStatus
-from elaswave.errors import LaunchError, PeerLost
+from elaswave.errors import LaunchError
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.successor import NO_SUCCESSOR
+from elaswave.script.loop.checked import CheckedLoop
 from elaswave.script.loop.main_worker.handover import Handover
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 OUTSIDE_OF_STEPS = (
     "the main worker has failed outside of the steps of a sharded model, and no other worker has run the script's "
@@ -63,28 +59,28 @@ class MainRestart:
 
         It is False if this worker can stand in: it has skipped no such setup, or a restart is impossible.
         """
-        return self._has_skipped_setup and not view.main
+        return self.has_skipped_setup and not view.main
 
     @property
-    def _has_skipped_setup(self) -> bool:
+    def has_skipped_setup(self) -> bool:
         """Whether this worker has left out setup that only the main worker runs, and a restart could make up for it."""
         return successor.setup.has_skipped and not (successor.has_main_setup() or self._is_impossible)
 
-    def can_repeat_task(self, loop: "Loop") -> bool:
+    def can_repeat_task(self, loop: CheckedLoop) -> bool:
         """Return whether the `if is_main:` work at this line can be left to a restart, which runs the line again.
 
         That is so outside of the steps of a sharded model, if this worker acts for a failed main worker without having
         run its `if is_main:` setup, and a restart loses nothing.
         """
         member = loop.member
-        if loop.engine.computes_alone or loop.status.is_in_step or not (loop.is_main and self._has_skipped_setup):
+        if loop.engine.computes_alone or loop.status.is_in_step or not (loop.is_main and self.has_skipped_setup):
             return False
         view = member.client.newest_view
         if not member.restart.is_possible or member.client.is_leaving:
             return False
         return not view.main or Handover.of(view, member.run_folder) is not None  # the nodes can save together
 
-    def is_due(self, loop: "Loop") -> bool:
+    def is_due(self, loop: CheckedLoop) -> bool:
         """Return whether all workers must restart, as the main one has failed and none has run its `if is_main:` setup.
 
         A worker that is told to stop doesn't restart for that, as it may still have to save the model.
@@ -92,24 +88,21 @@ class MainRestart:
         member = loop.member
         if self.owes_task:
             return True
-        if not self._has_skipped_setup or member.view is None or member.has_finished or member.client.is_leaving:
+        if not self.has_skipped_setup or member.view is None or member.has_finished or member.client.is_leaving:
             return False
         return member.restart.is_possible and self.lacks_setup(member.client.newest_view)
 
-    def between_steps(self, loop: "Loop") -> None:
+    def between_steps(self, loop: CheckedLoop) -> None:
         """Restart all workers if the job needs that to get a main worker; between steps, or at a training's end.
 
         Collective; raises PeerLost.
         """
         if not any(gather_json(loop.workers.group, loop.is_main and self.is_due(loop))):
             return
-        if loop.ranks.are_several:
-            loop.ranks.snapshots.collect_through_group()
-        elif loop.engine.computes_alone:
-            loop.ranks.snapshots.for_checkpoint = {}  # of a safe point that may lie in the last epoch
-        self._restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
+        loop.ranks.collect_for_restart()
+        self.restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
 
-    def before_meeting(self, loop: "Loop", activity: str) -> None:
+    def before_meeting(self, loop: CheckedLoop, activity: str) -> None:
         """Restart all workers before a barrier or collective, if a failed main worker's `if is_main:` work is undone.
 
         The script may rely on that task from there on. `activity` describes the call. Raises PeerLost.
@@ -120,29 +113,7 @@ class MainRestart:
         if may_lack_main and any(loop.workers.gather(activity, self.owes_task)):
             self._restart_sharded(loop)
 
-    def while_waiting(self, loop: "Loop", review: WaitStatus) -> None:
-        """Restart all workers if rank 0 has failed before the optimizer's step, and no replacement of it can join.
-
-        So none of that rank's work is left out. `review` is the present state of the wait. Collective.
-        """
-        ranks = loop.ranks
-        if not ranks.is_waiting or 0 not in ranks.missing:
-            return
-        client = loop.member.client
-        view = client.newest_view
-        # A node retires the rank a moment before the view says that it starts no successor.
-        is_given_up = bool(review.why_over) and view.successor is not None and view.successor.replaces == view.main
-        is_due = self.is_due(loop) or (is_given_up and self._has_skipped_setup and not client.is_leaving)
-        needs_all = ranks.why_unshrinkable or ranks.steering.why_unshrinkable
-        is_due = is_due and not (needs_all and review.why_over)
-        if all(gather_json(loop.workers.group, is_due and loop.status.is_computing and not loop.has_updated_in_step)):
-            ranks.snapshots.collect_through_group(at_safe_point=True)
-            caveat = loop.checkpointing.late_refusal.close_open_step()
-            with suppress(PeerLost):
-                self._restart(loop, caveat)
-            raise _error_of(loop, caveat)  # the pass is undone, and can't go on
-
-    def after_training(self, loop: "Loop") -> None:
+    def after_training(self, loop: CheckedLoop) -> None:
         """Save and raise LaunchError if the main worker fails after the training, and no other has run its setup.
 
         A finished job can't restart. Returns if the state can't be saved.
@@ -151,12 +122,12 @@ class MainRestart:
         if loop.engine.has_whole_state and not member.leaving.has_job_stopped:
             loop.checkpointing.late_refusal.write_checkpoint()
             if member.restart.finds_last_step:
-                error = _error_of(loop, BEHIND_LOOP)
+                error = error_of(loop, BEHIND_LOOP)
                 worker_log.error(str(error))  # the agent of a finished job names only its first failure
                 raise error
         self._is_impossible = True
 
-    def _restart(self, loop: "Loop", caveat: str) -> None:
+    def restart(self, loop: CheckedLoop, caveat: str) -> None:
         """Save the last step, and restart all workers from it. Collective.
 
         Returns if no worker finds that checkpoint, and raises LaunchError if only some do. `caveat` is a clause for the
@@ -167,21 +138,21 @@ class MainRestart:
         if not loop.engine.computes_alone:
             self._restart_sharded(loop)
         if loop.workers.is_first and member.step:
-            loop.checkpointing.saver.save()
+            loop.saver.save()
         num_coming = member.restart.agree_on_coming(group)  # also waits for the checkpoint
         finds_checkpoint = gather_json(group, member.restart.finds_last_step)
         if not any(finds_checkpoint):
             self._is_impossible = True
             return
         if not all(finds_checkpoint):  # the workers of another node would begin at step 1
-            raise _error_of(loop, caveat)
+            raise error_of(loop, caveat)
         loop.workers.waiting.end()
         if loop.is_main:
             successor.request_successor()
         why = f"{NO_SUCCESSOR}; step {member.step} is saved{caveat}" if caveat else NO_SUCCESSOR
-        member.restart.go_back(why, _error_of(loop, caveat), num_coming=num_coming)
+        member.restart.go_back(why, error_of(loop, caveat), num_coming=num_coming)
 
-    def _restart_sharded(self, loop: "Loop") -> NoReturn:
+    def _restart_sharded(self, loop: CheckedLoop) -> NoReturn:
         """Restart all workers of a sharded model from the last step's snapshot, one as the main worker. Collective."""
         group = loop.workers.group
         client = loop.member.client
@@ -195,7 +166,7 @@ class MainRestart:
         loop.engine.save_and_restart(why, loop.member.restart.agree_on_coming(group), needs_all=False)
 
 
-def _error_of(loop: "Loop", caveat: str) -> LaunchError:
+def error_of(loop: CheckedLoop, caveat: str) -> LaunchError:
     member = loop.member
     return LaunchError(f"{NO_SUCCESSOR}. The job ends after step {member.step}{caveat}. {member.checkpoints.advice()}")
 

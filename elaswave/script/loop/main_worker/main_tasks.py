@@ -27,7 +27,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from elaswave.base.clock import Deadline
 from elaswave.base.log import warn_once, worker_log
@@ -40,6 +39,7 @@ from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.launch.worker import successor
 from elaswave.script.assigned import assigned
+from elaswave.script.loop.checked import CheckedLoop
 from elaswave.script.loop.main_worker.handover import Answer
 from elaswave.script.loop.main_worker.main_progress import (
     JOINT_TAG,
@@ -55,9 +55,6 @@ from elaswave.script.loop.main_worker.succession import as_successor, leader, po
 from elaswave.script.loop.membership.post_training_collectives import PostTrainingCollectives
 from elaswave.script.loop.steps.shared_batches import has_process_group
 from elaswave.script.replay.scalar_reads import call_site_of
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 # A section is the part of the script between two agreements of the workers. A position is a section and the number of
 # barriers passed in it. As bytes, positions compare like numbers.
@@ -106,7 +103,7 @@ class MainTasks:
 
     def __init__(self) -> None:
         """Track the script's `if is_main:` sections, so that another worker can run one if the main worker fails."""
-        self.last_loop: Callable[[], Loop | None] = lambda: None
+        self.last_loop: Callable[[], CheckedLoop | None] = lambda: None
         self._pid = 0  # of the worker; its children inherit this object
         self._section = b""
         self._barriers_passed = 0
@@ -122,16 +119,15 @@ class MainTasks:
         # The agreement count and the number of workers before the last recovery during a wait for the main worker.
         self._before_recovery = -1, 0
 
-    def follow(self, loop: "Loop") -> None:
+    def follow(self, loop: CheckedLoop) -> None:
         """Attach to the loop of a training that begins, without keeping that loop in memory."""
         self.last_loop = weakref.ref(loop)
         self._pid = os.getpid()
         loop.member.communicator.call_while_waiting(partial(self._on_wait, loop.member.communicator))
-        loop.workers.waiting.on_review = partial(main_restart.while_waiting, weakref.proxy(loop))
 
     # -- the answer ----------------------------------------------------------------------------------------------
 
-    def is_main_in(self, loop: "Loop") -> bool:
+    def is_main_in(self, loop: CheckedLoop) -> bool:
         """Return what `is_main` tells the script in this process during a training.
 
         It is False on all workers while a step is repeated silently, or while a failed main worker's work is left to
@@ -143,7 +139,7 @@ class MainTasks:
             return not loop.status.is_computing
         if main_restart.is_due(loop) and not self._is_standing_in:
             return False
-        if loop.ranks.catch_up.is_past_safe_point:
+        if loop.ranks.is_live:
             return loop.ranks.own == 0
         if loop.ranks.awaits_main and not loop.member.has_finished:
             return False
@@ -242,7 +238,7 @@ class MainTasks:
             if is_claimed and loop.is_main:  # the others still wait, in another section
                 self._last_claim_position = self._position() or b""
 
-    def _take_part(self, loop: "Loop", task: JointTask, work: Callable[[], object]) -> None:
+    def _take_part(self, loop: CheckedLoop, task: JointTask, work: Callable[[], object]) -> None:
         """Run a collective call that the main worker has begun, such as gathering weights, between two barriers.
 
         A replay leaves it out, as a new worker doesn't come to a call that only the main one makes.
@@ -333,7 +329,7 @@ class MainTasks:
             return None
         return view if loop.is_main and not loop.member.client.is_leaving else None
 
-    def awaits_successor(self, loop: "Loop") -> bool:
+    def awaits_successor(self, loop: CheckedLoop) -> bool:
         """Return whether the workers must wait between two steps for the failed main worker's replacement.
 
         They don't if the model-parallel layout has no place for it; this worker then does the main worker's work.
@@ -358,7 +354,7 @@ class MainTasks:
         with assigned(self, _is_standing_in=True, _stands_in_for=view.main if view else ""):
             yield
 
-    def _check_main_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
+    def _check_main_setup(self, loop: CheckedLoop, *, is_of_script: bool) -> None:
         """Warn if `if is_main:` work falls to a survivor that has skipped the main-only setup, or is left undone.
 
         `is_of_script`: the script's own code asks after the training; this may then save and raise LaunchError.
@@ -366,7 +362,7 @@ class MainTasks:
         if not successor.setup.has_skipped or successor.setup.is_running:
             return
         member = loop.member
-        is_first_rank = loop.is_main or (loop.ranks.catch_up.is_past_safe_point and loop.ranks.own == 0)
+        is_first_rank = loop.is_main or (loop.ranks.is_live and loop.ranks.own == 0)
         if self.is_main_in(loop):
             if is_of_script and main_restart.lacks_setup(member.client.newest_view):
                 main_restart.after_training(loop)
@@ -400,6 +396,16 @@ class MainTasks:
         if waiting:
             self._announcer.announce(communicator, waiting, REACHED_TAG, reached)
 
+    def before_update(self) -> None:
+        """Mark the main worker's rank-0-only work so far as done, as batches or an optimizer's step follow.
+
+        A replacement of the main worker can't repeat what follows before it joins, so its copy of the state is
+        outdated.
+        """
+        self.end_tasks()
+        leader.forget_state()
+        as_successor.is_main = False
+
     def meetings(self, membership: InterimMembership) -> PostTrainingCollectives:
         """Return the `PostTrainingCollectives` since the last training: gathers, and barriers that do wait."""
         if self._meetings is None or self._meetings.membership is not membership:
@@ -425,7 +431,7 @@ class MainTasks:
         """Let this worker act without the others in this context: it counts no barriers, and waits for nobody."""
         return assigned(self, is_alone=True)
 
-    def _loop(self) -> "Loop | None":
+    def _loop(self) -> CheckedLoop | None:
         """Return the loop of the present training; None outside of a training."""
         loop = self.last_loop()
         return None if loop is None or loop.member.has_finished else loop
@@ -457,7 +463,7 @@ class MainTasks:
 
     # -- waiting for the main worker -----------------------------------------------------------------------------
 
-    def _wait_in_training(self, loop: "Loop", position: bytes) -> None:
+    def _wait_in_training(self, loop: CheckedLoop, position: bytes) -> None:
         """Wait until the main worker has passed a `position` in the script, or has failed and this worker takes over.
 
         Meanwhile this worker takes part in collective calls that the main worker begins, such as gathering weights.
@@ -479,7 +485,7 @@ class MainTasks:
             if not position:  # the step is abandoned
                 return
 
-    def workers_at_this_place(self, loop: "Loop") -> int:
+    def workers_at_this_place(self, loop: CheckedLoop) -> int:
         """Return the number of workers, as every one of them knows it at this place in the script.
 
         One that has waited for the main worker may know of a failure of which the others learn only at a later place.
@@ -488,7 +494,7 @@ class MainTasks:
         present = len(loop.workers.ids)
         return before if agreements == loop.workers.agreements and present > 1 else present
 
-    def _await_answer(self, loop: "Loop", position: bytes) -> JointTask | None:
+    def _await_answer(self, loop: CheckedLoop, position: bytes) -> JointTask | None:
         """Wait until the main worker has passed a `position` in the script, or begins a collective call there.
 
         Returns that call, or None. Raises PeerLost.
@@ -555,12 +561,12 @@ class MainTasks:
             make_room_if_chosen(member.client, is_last=member.liveness.is_last, at_once=loop.engine.has_whole_state)
 
 
-def _in_line(loop: "Loop") -> list[str]:
+def _in_line(loop: CheckedLoop) -> list[str]:
     """Return those of the first two workers that aren't the main one. The first of them would take over."""
     return [worker_id for worker_id in loop.workers.ids[:2] if worker_id != loop.status.main_id]
 
 
-def _is_next_in_line(loop: "Loop") -> bool:
+def _is_next_in_line(loop: CheckedLoop) -> bool:
     """Return whether this worker would take over from the main one, and may wait for it.
 
     Nobody waits where the main worker may block in a collective of torch's, and so can't release it.
@@ -568,7 +574,7 @@ def _is_next_in_line(loop: "Loop") -> bool:
     return _in_line(loop)[:1] == [loop.workers.own_id] and loop.engine.computes_alone and not has_process_group()
 
 
-def _route_in(loop: "Loop") -> Route:
+def _route_in(loop: CheckedLoop) -> Route:
     return route_to(loop.status.main_id, loop.workers.own_id, loop.workers.ids)
 
 

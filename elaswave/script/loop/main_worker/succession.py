@@ -24,7 +24,7 @@ import os
 import sys
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.base.log import Notices, worker_log
 from elaswave.core.member import Member
@@ -34,11 +34,9 @@ from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.script.assigned import assigned
+from elaswave.script.loop.core import LoopCore
 from elaswave.script.loop.main_worker.handover import Answer, Handover, Request, ScriptPosition, SuccessorRole
 from elaswave.script.replay.replay import Replay
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 WAITING = (
     "the others wait for a new main worker to run the script from its first line, as its setup asks which process "
@@ -88,7 +86,7 @@ class Leader:
         self._state = None
         self._answered = None
 
-    def hand_over(self, loop: "Loop", point: ScriptPosition) -> Answer | None:
+    def hand_over(self, loop: LoopCore, point: ScriptPosition) -> Answer | None:
         """Send this survivor's state to the failed main worker's replacement, and wait while that runs main-only code.
 
         Returns the replacement's answer, or None if it can't take over here.
@@ -145,7 +143,7 @@ class Leader:
             self._handover = handover
         return handover
 
-    def _wait(self, loop: "Loop", handover: Handover, name: str) -> Answer | None:
+    def _wait(self, loop: LoopCore, handover: Handover, name: str) -> Answer | None:
         """Wait for the successor's answer to a request, and return None if no successor is coming any more.
 
         This has no time limit: the successor's node ends one that takes longer than `start_timeout_s`, and the view
@@ -167,7 +165,7 @@ class Leader:
         return handover.answer_to(name)
 
 
-def _can_hand_over(loop: "Loop") -> bool:
+def _can_hand_over(loop: LoopCore) -> bool:
     """Return whether the failed main worker's replacement can take over at this place of the script.
 
     It can't repeat code in which workers exchange shards. Nor can it start while its device is in use.
@@ -179,7 +177,7 @@ def _can_hand_over(loop: "Loop") -> bool:
     return is_repeatable and loop.replay.is_recorded and not loop.engine.ends_unsharded
 
 
-def _state_of(loop: "Loop") -> dict[str, Any]:
+def _state_of(loop: LoopCore) -> dict[str, Any]:
     """Return what the main worker's successor needs to take over in the midst of a step.
 
     That is the script's variables and tracker runs, and for an unsharded model the kept objects and the gradients.
@@ -255,7 +253,7 @@ class Successor(SuccessorRole):
         while self.has_taken_over and self._loaded_state == self._request.state and replay.is_at_pending:
             replay.wait_for_more()
 
-    def pass_point(self, loop: "Loop", point: ScriptPosition) -> None:
+    def pass_point(self, loop: LoopCore, point: ScriptPosition) -> None:
         """Load the survivor's state and become the main worker, if the replay has reached the place where it was saved.
 
         The process then leaves the write sandbox, so that its files and logs are real.
@@ -273,7 +271,7 @@ class Successor(SuccessorRole):
         write_sandbox.end()
         loop.adapter.after_handover()
 
-    def _load(self, loop: "Loop", state: dict[str, Any]) -> None:
+    def _load(self, loop: LoopCore, state: dict[str, Any]) -> None:
         """Load the survivor's state from `_state_of`: kept objects, gradients, variables and tracker runs."""
         if "kept" in state:
             loop.kept.load_extra_state(state["beside"])

@@ -8,28 +8,27 @@ New members signal along a tree whose root is the first worker: at the start of 
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.clock import Deadline
+from elaswave.base.plugins import add_on_part
 from elaswave.communicator import tree
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.config import Denormals
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.recovery import report_recovery
-from elaswave.core.waiting import poll_peers
 from elaswave.errors import DeadlineExceeded, Differs, PeerLost
+from elaswave.run.event_fields import RecoveryFields
 from elaswave.run.events import Phase
+from elaswave.script.loop.checked import CheckedLoop
+from elaswave.script.loop.membership.regrouping import Regrouping
 from elaswave.script.loop.membership.workers import DIFFERS
-from elaswave.script.replay.rank_catch_up import AWAITED_STAGES, FETCHING_STAGES
 from elaswave.state import states
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 PATIENCE_S = 0.5  # the members wait so long for new ones that are about to catch up; twice as long if it was in vain
 POLL_S = 0.02
@@ -46,7 +45,7 @@ class MemberProgress(NamedTuple):
     has_job_begun: bool
     is_recovering: bool  # the member has not completed its recovery from a failure
     waits_for_ranks: bool
-    catch_up_stage: int  # a `CatchUpStage`
+    catch_up_stage: int  # see `Ranks`
 
 
 class Admission:
@@ -58,12 +57,13 @@ class Admission:
         is_unreported: this worker has joined, and has not yet written the event for that.
     """
 
-    def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
+    def __init__(self, loop: CheckedLoop, regrouping: Regrouping, ready_signals: dict[str, PendingMessage]) -> None:
         """Set up the protocol by which new workers join a running job: they replay its steps, and then get its state.
 
         `ready_signals` has the pending receives, by worker id, of the messages that new workers have caught up.
         """
         self._loop = loop
+        self._regrouping = regrouping
         self._member = loop.member
         self._workers = loop.workers
         self.ready_signals = ready_signals
@@ -78,14 +78,15 @@ class Admission:
         """Record the workers after a membership change, and expect the new ones to signal when they have caught up."""
         self._expects_signals = not self._member_ids.issuperset(worker_ids)
         self._member_ids = frozenset(worker_ids)
+        self.ready_signals = {}
 
-    def _new_members(self) -> list[int]:
+    def new_members(self) -> list[int]:
         """Return the ranks of the workers that lack the training state, in the group of all workers."""
         members = self._member.world().members
         with_state = {*self._workers.ids}
         return [peer for peer, worker_id in enumerate(members) if worker_id not in with_state]
 
-    def _source(self) -> int:
+    def source(self) -> int:
         """Return the rank of the worker that sends new ones the replay log and the state, among all workers."""
         return self._member.world().members.index(self._workers.ids[0])
 
@@ -94,7 +95,7 @@ class Admission:
 
         Only the source and the new members are in that tree.
         """
-        peers = [self._source(), *self._new_members()]
+        peers = [self.source(), *self.new_members()]
         position = tree.position_of(peers.index(self._member.world().rank), len(peers))
         return None if position.parent is None else peers[position.parent], [peers[at] for at in position.children]
 
@@ -119,20 +120,12 @@ class Admission:
         """
         # Half of the timeout, so that the members that wait for this one don't give up.
         deadline = Deadline(min(limit_s, self._member.communicator.timeout_s / 2), self._member.recorder.clock)
-        while self._new_members():
-            if not self._welcome_within(deadline.left_s()):
+        while self.new_members():
+            if not self.welcome_within(deadline.left_s()):
                 return False
         return True
 
-    def meet_replacements(self, limit_s: float) -> None:
-        """Synchronize with failed ranks' replacements if they finish their replay within the limit; else poll briefly.
-
-        The survivors call this again and again while they wait for those ranks.
-        """
-        if not self._welcome_within(limit_s):
-            poll_peers(self._member)
-
-    def _welcome_within(self, limit_s: float) -> bool:
+    def welcome_within(self, limit_s: float) -> bool:
         """Send new workers more steps or the state if all are ready in time; return whether they were. Collective."""
         self._listen_for_signals()
         if are_ready := all(gather_json(self._workers.group, self._wait_for_signals(limit_s))):
@@ -228,7 +221,12 @@ class Admission:
         A shard comes only with the next step.
         """
         if self.is_unreported and self._loop.engine.state_outlives_loss:
-            report_recovery(self._member, self._loop.boundaries.regrouping.take_recovery_fields())
+            report_recovery(self._member, self.take_recovery_fields())
+
+    def take_recovery_fields(self) -> RecoveryFields:
+        """Return the fields for the event of a recovery, and count this worker's arrival as reported."""
+        self.is_unreported = False
+        return {"recomputed": 0, "recomputed_share": 0.0, "bytes_moved": self._workers.bytes_received}
 
     def follow_views(self) -> None:
         """Enter the newest membership view, if the members have changed during this new worker's replay."""
@@ -261,21 +259,21 @@ class Admission:
             self._member.has_committed_step,
             not self._member.views.is_recovered,
             ranks.is_waiting,
-            ranks.catch_up.stage,
+            ranks.catch_up_stage,
         )
         progress = [MemberProgress(*row) for row in gather_json(world, own_progress)]
-        of_source = progress[self._source()]
-        fewest_lines = min(progress[peer].journal_lines for peer in self._new_members())
+        of_source = progress[self.source()]
+        fewest_lines = min(progress[peer].journal_lines for peer in self.new_members())
         self.ready_signals = {}
         self._expects_signals = fewest_lines < of_source.journal_lines
         if self._expects_signals:
             self._pass_lines(fewest_lines, len(replay.journal))
-        if of_source.waits_for_ranks:
-            self._meet_replacements(progress)
+        if of_source.waits_for_ranks:  # a new worker may still replay code that has no ranks
+            add_on_part("ranks").meet_replacements(self._loop, progress)
             return
-        was_awaited = ranks.catch_up.stage in AWAITED_STAGES
-        ranks.catch_up.abandon()
-        up_to_date = [peer for peer in self._new_members() if progress[peer].journal_lines == of_source.journal_lines]
+        was_awaited = bool(ranks.catch_up_stage)
+        ranks.abandon_catch_up()
+        up_to_date = [peer for peer in self.new_members() if progress[peer].journal_lines == of_source.journal_lines]
         joining = [peer for peer in up_to_date if progress[peer].can_join]
         has_all_lines = replay.journal.position >= of_source.journal_lines
         if not self._workers.has_state and has_all_lines and world.rank not in joining and not was_awaited:
@@ -286,91 +284,6 @@ class Admission:
             compares_scripts = has_any_replayed and not of_source.is_recovering
             self._admit(joining, compares_scripts=compares_scripts, compares_data=of_source.has_job_begun)
 
-    def _meet_replacements(self, progress: Sequence[MemberProgress]) -> None:
-        """Take the replacements of failed ranks through the next stage of their catch-up; see `RankCatchUp`.
-
-        They synchronize with the survivors up to three times: for the events to replay, for the weights and their
-        ranks' last snapshot of variables (the safe point), and to join.
-        """
-        loop = self._loop
-        catch_up = loop.ranks.catch_up
-        world = self._member.world()
-        is_first = self._workers.is_first
-        own_news = [loop.ranks.admissible(world.members), catch_up.announcement(), loop.ranks.state()]
-        wanted, announcement, ranks_state = states.broadcast(world, own_news if is_first else None, self._source())
-        peers = [peer for peer in self._new_members() if world.members[peer] in wanted]
-        if world.rank in peers:
-            catch_up.note_announcement(*announcement)
-        if not all(progress[peer].catch_up_stage in AWAITED_STAGES for peer in peers):
-            return
-        if at_safe_point := [peer for peer in peers if progress[peer].catch_up_stage in FETCHING_STAGES]:
-            self._send_state_before_join(at_safe_point)
-        elif all(progress[peer].can_join for peer in peers):
-            self._admit_replacements(peers, ranks_state)
-        elif world.rank in peers and not progress[world.rank].can_join:
-            raise Differs(f"has not come to the place of its script where the others wait. {DIFFERS}")
-
-    def _pass_rank_values(self, peers: Sequence[int], *, are_at_same_place: bool) -> Any:
-        """Send replacements the variables of their ranks, and those that all ranks have in common.
-
-        On the replacements, it returns the ranks' variables and the place in the script where the survivors wait.
-        """
-        loop = self._loop
-        ranks = loop.ranks
-        workers = self._workers
-        world = self._member.world()
-        package = ranks.snapshots.for_replacements(ranks.missing) if workers.has_state else None
-        own_values = [package, ranks.catch_up.place_of_wait()] if workers.is_first else None
-        sent = states.broadcast(world, own_values, self._source(), self._member.device)
-        survivors = [world.members.index(worker_id) for worker_id in workers.ids]
-        own_paths = ranks.catch_up.paths_of_own(sent[0]) if world.rank in peers else ()
-        if loop.status.kind.is_of_framework and not are_at_same_place:  # the survivors' framework has counted on
-            own_paths = None
-        has_been_main = ranks.catch_up.is_past_safe_point and ranks.own == 0
-        loop.script.compare(world, survivors, peers, self._member.device, own_paths, has_been_main=has_been_main)
-        return sent
-
-    def _send_state_before_join(self, peers: Sequence[int]) -> None:
-        """Send the model and optimizer state and the ranks' variables to replacements that have not joined yet.
-
-        Their replay has reached the safe point, where all ranks last sent a snapshot of their variables to their
-        neighbours. The replacements run on from there without the others.
-        """
-        kept = self._loop.kept
-        world = self._member.world()
-        if self._workers.is_first:
-            own_states = kept.large_states() if self._loop.status.kind.is_of_framework else kept.states()
-            states.send_to(world, {"beside": kept.extra_state(), "kept": own_states}, self._source(), peers)
-        elif world.rank in peers:
-            state = states.send_to(world, self._loop.engine.outdated_state(), self._source(), peers)
-            kept.load_extra_state(state["beside"])
-            for kept_object, sent_state in zip(kept.objects, state["kept"], strict=True):
-                if sent_state is not None:
-                    kept.load_one(kept_object, sent_state)
-        sent = self._pass_rank_values(peers, are_at_same_place=False)
-        if world.rank in peers:
-            with self._loop.replay.unrecorded():
-                self._loop.ranks.catch_up.go_live(*sent)
-
-    def _admit_replacements(self, peers: Sequence[int], ranks_state: Sequence[Any]) -> None:
-        """Give the present state to replacements that have come to where the survivors wait, and make them active."""
-        loop = self._loop
-        world = self._member.world()
-        with loop.ranks.catch_up.keeping_own_values():
-            self._pass_state(peers)
-        self._pass_checks(peers, is_late=True)
-        sent = self._pass_rank_values(peers, are_at_same_place=True)
-        try:
-            if world.rank in peers:
-                loop.ranks.load(ranks_state)
-            self._regroup(peers, compares_data=True)
-        finally:
-            if world.rank in peers and self._workers.has_state:  # also if a failure has interrupted the last barrier
-                with loop.replay.unrecorded():
-                    loop.ranks.catch_up.note_joined(*sent)
-        if self._workers.has_state:
-            loop.ranks.snapshots.share_again()
-
     def _pass_lines(self, first_line: int, stop_line: int, *, is_resuming: bool = False) -> None:
         """Broadcast a range of the replay log's lines from the first worker to the new workers.
 
@@ -378,7 +291,7 @@ class Admission:
         """
         replay = self._loop.replay
         own_excerpt = replay.journal.excerpt(first_line, stop_line) if self._workers.is_first else None
-        excerpt = states.broadcast(self._member.world(), own_excerpt, self._source())
+        excerpt = states.broadcast(self._member.world(), own_excerpt, self.source())
         if not self._workers.has_state:
             replay.receive(first_line, excerpt, is_resuming=is_resuming)
 
@@ -387,7 +300,7 @@ class Admission:
 
         Lines that may yet turn out to be skippable are held back.
         """
-        if not self._new_members():
+        if not self.new_members():
             return
         loop = self._loop
         replay = loop.replay
@@ -395,11 +308,10 @@ class Admission:
         own_lines = len(replay.journal)
         if self._workers.has_state and not is_resuming:
             own_lines = loop.replayed.inspector.num_settled_lines if self._member.has_committed_step else 0
-            if loop.ranks.size and (point := loop.ranks.snapshots.point) is not None:
-                own_lines = min(own_lines, point.place[0])  # a replacement must not pass it unawares
+            own_lines = loop.ranks.lines_to_share(own_lines)
         lines, resuming = zip(*gather_json(self._member.world(), [own_lines, is_resuming]), strict=True)
-        fewest_lines = min(lines[peer] for peer in self._new_members())
-        source = self._source()
+        fewest_lines = min(lines[peer] for peer in self.new_members())
+        source = self.source()
         if fewest_lines < lines[source]:
             self._pass_lines(fewest_lines, lines[source], is_resuming=resuming[source])
 
@@ -413,23 +325,33 @@ class Admission:
         workers = self._workers
         world = self._member.world()
         joins = world.rank in joining
-        self._pass_state(joining)
-        self._pass_checks(joining, is_late=compares_data)
-        snapshots = loop.ranks.snapshots
-        ranks_state = states.broadcast(world, loop.ranks.state() if workers.is_first else None, self._source())
+        self.pass_state(joining)
+        self.pass_checks(joining, is_late=compares_data)
+        progress = states.broadcast(world, self.progress_of_step() if workers.is_first else None, self.source())
         if joins:
-            loop.ranks.load(ranks_state)
+            self.adopt_progress(progress)
         if compares_scripts:
             survivors = [world.members.index(worker_id) for worker_id in workers.ids]
             is_resumed = joins and not compares_data
+            own_paths = loop.ranks.stored_paths() if is_resumed else ()
             loop.script.compare(
-                world, survivors, joining, self._member.device, snapshots.stored_paths() if is_resumed else ()
+                world, survivors, joining, self._member.device, own_paths, large_paths=loop.ranks.large_paths
             )
-            if is_resumed and not loop.ranks.sharded.size:  # there it has no rank yet; see `ShardedRanks.review`
-                snapshots.restore_stored()
-        self._regroup(joining, compares_data=compares_data)
+            if is_resumed:
+                loop.ranks.restore_stored()
+        self.regroup(joining, compares_data=compares_data)
 
-    def _regroup(self, joining: Sequence[int], *, compares_data: bool) -> None:
+    def progress_of_step(self) -> list[Any]:
+        """Return the counts that a joining worker continues besides the state, and what it must know of the ranks."""
+        loop = self._loop
+        return [loop.status.num_evaluations, loop.reports.voted_epoch, loop.ranks.state()]
+
+    def adopt_progress(self, progress: Sequence[Any]) -> None:
+        loop = self._loop
+        loop.status.num_evaluations, loop.reports.voted_epoch, of_ranks = progress
+        loop.ranks.load(of_ranks)
+
+    def regroup(self, joining: Sequence[int], *, compares_data: bool) -> None:
         """Add the joining members that have the same data as the others to the active workers. Collective.
 
         One with other data raises Differs.
@@ -437,7 +359,7 @@ class Admission:
         loop = self._loop
         workers = self._workers
         world = self._member.world()
-        source = self._source()
+        source = self.source()
         joins = world.rank in joining
         own_data = loop.data.batches.identity() if compares_data and (workers.is_first or joins) else ""
         data = gather_json(world, own_data)
@@ -446,7 +368,7 @@ class Admission:
         # A new member stays inactive until its model-parallel group is complete.
         staying = {*workers.ids, *loop.engine.able_to_compute(with_state)}
         active = [*filter(staying.__contains__, with_state)]
-        regrouping = loop.boundaries.regrouping
+        regrouping = self._regrouping
         regrouping.regroup(regrouping.in_order(active, regrouping.main_among(active, workers.ids[0])))
         regrouping.choose_main()
         workers.loop_index = loop.status.index
@@ -461,14 +383,17 @@ class Admission:
         """
         survivors = [peer for peer, lacks in enumerate(lacking) if not lacks]
         newcomers = [peer for peer, lacks in enumerate(lacking) if lacks]
-        self._loop.script.compare(self._workers.group, survivors, newcomers, self._member.device)
+        loop = self._loop
+        loop.script.compare(
+            loop.workers.group, survivors, newcomers, loop.member.device, large_paths=loop.ranks.large_paths
+        )
 
-    def _pass_state(self, joining: Sequence[int]) -> None:
+    def pass_state(self, joining: Sequence[int]) -> None:
         """Send the training state from the first worker to the joining ones. The others have it, or aren't ready."""
         engine = self._loop.engine
         workers = self._workers
         world = self._member.world()
-        source = self._source()
+        source = self.source()
         denormals = states.broadcast(world, self._member.config.training.denormals.value, source)
         if workers.has_state:
             with engine.whole_state():
@@ -485,7 +410,7 @@ class Admission:
         workers.agreements = agreements
         workers.agreements_at_joining = agreements
 
-    def _pass_checks(self, joining: Sequence[int], *, is_late: bool) -> None:
+    def pass_checks(self, joining: Sequence[int], *, is_late: bool) -> None:
         """Send joining workers the state of the checks for silent data corruption and for a wrong replay.
 
         `is_late`: they join a job that has committed steps already. Others check the first batches of such workers, so
@@ -500,7 +425,7 @@ class Admission:
             referee.note_newcomers([world.members[peer] for peer in joining], self._member.step + 1 + has_begun)
         own_state = [referee.state(), loop.replayed.verification.reference, loop.replayed.inspector.causes]
         sent = own_state if self._workers.is_first else None
-        state, reference, causes = states.broadcast(world, sent, self._source())
+        state, reference, causes = states.broadcast(world, sent, self.source())
         if world.rank in joining:
             loop.replayed.verification.reference = reference
             loop.replayed.inspector.causes = causes

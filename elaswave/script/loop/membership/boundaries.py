@@ -3,11 +3,9 @@
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
-from elaswave.base.log import worker_log
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.core.ending import exit_status, note_finished
 from elaswave.core.interim import InterimMembership, begin_interim
@@ -16,41 +14,19 @@ from elaswave.core.step import change_members, exchange_reports
 from elaswave.core.waiting import poll_peers
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.script.loop.checkpoints import saver, state
-from elaswave.script.loop.kind import Driver
+from elaswave.script.loop.checked import CheckedLoop
+from elaswave.script.loop.checkpoints import resume
+from elaswave.script.loop.core import BetweenTrainings
 from elaswave.script.loop.main_worker.main_restart import main_restart
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import leader
 from elaswave.script.loop.membership.admission import Admission
-from elaswave.script.loop.membership.entry import LoopEntry
+from elaswave.script.loop.membership.recovery import Recovery
 from elaswave.script.loop.membership.regrouping import Regrouping
-from elaswave.script.loop.membership.workers import KnownWorkers
-from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
-from elaswave.script.loop.ranks.rank_snapshots import Meeting
 from elaswave.script.loop.status import Stage
-from elaswave.script.replay.replay import Replay
-from elaswave.script.variables.changes import Changes
 from elaswave.state import states
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-
 NAMED_MAX = 3
-SUMS_LACK = (
-    "the job goes on without rank {ranks}, as {why}. Sums that the script keeps for each rank lack its batches; see "
-    "docs/replacements.md#without-a-replacement"
-)
-ENDS_WITHOUT = "the training ends without the worker of rank {ranks}, so the rest of the script runs without it, too"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BetweenTrainings:
-    """The objects that pass from one training of a script to the next."""
-
-    replay: Replay
-    changes: Changes
-    known_workers: KnownWorkers
-    ready_signals: dict[str, PendingMessage]
 
 
 class BoundaryReport(NamedTuple):
@@ -61,35 +37,31 @@ class BoundaryReport(NamedTuple):
     is_inspection_due: Any
     awaits_main: Any
     lacks_values: Any
-    rank_variables: Any
-    sharded_variables: Any
-    has_evaluated: Any
     main_values: Any
     large_values: Any
-    steering_finding: Any
-    advances_iterators: Any
+    ranks: Any
 
 
 class Boundaries:
     """Runs the workers' meetings at the start and end of a training, and between steps, where members change.
 
     Attributes:
-        entry: brings this worker to its first step in each loop.
         regrouping: changes the active workers.
         admission: gives new members the journal and the state.
+        recovery: finds out who has the state in a new view.
         is_one_ahead: the script is in a loop, so it comes to a boundary at which new workers join, unless it breaks
             out.
     """
 
-    def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
+    def __init__(self, loop: CheckedLoop, ready_signals: dict[str, PendingMessage]) -> None:
         """Set up the synchronization points before, between and after the steps, at which workers join or leave."""
         self._loop = loop
         self._member = loop.member
         self._workers = loop.workers
         self._status = loop.status
-        self.entry = LoopEntry(loop)
         self.regrouping = Regrouping(loop)
-        self.admission = Admission(loop, ready_signals)
+        self.admission = Admission(loop, self.regrouping, ready_signals)
+        self.recovery = Recovery(loop, self.regrouping, self.admission)
         self.is_one_ahead = False
         self.begins_later_training = False  # the next loop begins a further training, from the first worker's state
         self._has_started_training = False
@@ -139,7 +111,7 @@ class Boundaries:
             inherited = states.broadcast(
                 workers.group, loop.checkpointing.inherited_script_state if workers.is_first else None, 0
             )
-            state.inherit_script_state(loop, inherited)
+            resume.inherit_script_state(loop, inherited)
         if not loop.engine.computes_alone:
             self.regrouping.make_groups()  # without new members, which may still replay an earlier training
             workers.group.barrier()
@@ -152,8 +124,8 @@ class Boundaries:
         Only the first worker does so, or all together if each has its own shard of the model.
         """
         if not self._loop.engine.computes_alone or (self._workers.is_first and not self._has_started_training):
-            saver.try_folders(self._loop, None if self._loop.engine.computes_alone else self._workers.group)
-            self._workers.loop_index = saver.start_training(self._loop)
+            resume.try_folders(self._loop, None if self._loop.engine.computes_alone else self._workers.group)
+            self._workers.loop_index = resume.start_training(self._loop)
             self._has_started_training = True
 
     def begin_loop(self, begin: Callable[[], None]) -> None:
@@ -190,13 +162,13 @@ class Boundaries:
     def between_steps(self) -> None:
         """Let members leave and join, until all agree on who computes the next step."""
         self.is_one_ahead = True
-        if self._loop.ranks.catch_up.enter_awaited_step():
+        if self._loop.ranks.enter_awaited_step():
             self.admission.report_arrival()
             return
         self._status.stage = Stage.BETWEEN_STEPS
         self._until_agreed("continues", self._change_members)
         self._status.stage = Stage.SCRIPT
-        if self._loop.ranks.owes_checkpoint:
+        if self._loop.checkpointing.is_owed:
             self._loop.checkpointing.save_step()
 
     def after_steps(self) -> None:
@@ -227,9 +199,7 @@ class Boundaries:
             is_last: this follows the last step of a loop.
         """
         while True:
-            self._loop.ranks.wait()
-            if self._status.is_between_steps:
-                self._loop.ranks.choose_mode()
+            self._loop.ranks.before_meeting()
             try:
                 self._loop.engine.redistribute_state(is_new_view=False)
                 self.admission.report_arrival()
@@ -263,14 +233,6 @@ class Boundaries:
         activity += f" after step {self._member.step}"
         if workers.loop_index:
             activity += f" in training loop {workers.loop_index + 1}"
-        snapshots = loop.ranks.snapshots if self._status.is_between_steps and loop.ranks.are_several else None
-        own_note = None
-        if snapshots is not None:
-            may_read = (
-                snapshots.point is None
-                or not loop.data.epochs.steps_before < self._member.step < loop.data.epochs.last_step
-            )
-            own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
         # In a repeated step, the variables are put forward after that step.
         has_own_values = self._status.is_between_steps and not loop.status.is_recomputing
         changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
@@ -285,20 +247,14 @@ class Boundaries:
             is_inspection_due=loop.replayed.inspector.is_due(),
             awaits_main=awaits_main,
             lacks_values=self.admission.lacks_values,
-            rank_variables=own_note,
-            sharded_variables=loop.ranks.sharded.report() if has_own_values else None,
-            has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
+            ranks=loop.ranks.report_at_boundary(has_own_values=has_own_values),
             main_values=loop.status.main_id == workers.own_id and changed_values,
-            large_values=loop.script.suspects(is_rank=snapshots is not None) if has_peers and has_own_values else None,
-            steering_finding=loop.ranks.steering.finding,
-            advances_iterators=loop.ranks.advances_iterators,
+            large_values=self._large_values() if has_peers and has_own_values else None,
         )
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
         of_all = BoundaryReport._make(zip(*reports, strict=True))
-        is_safe_point = snapshots is not None and snapshots.commit_meeting(of_all.rank_variables)
+        has_evaluated = loop.ranks.learn(of_all.ranks)
         self._awaits_main = any(of_all.awaits_main)
-        loop.ranks.steering.learn(of_all.steering_finding)
-        loop.ranks.advances_iterators = any(of_all.advances_iterators)
         values_of_main = of_all.main_values[workers.ids.index(loop.status.main_id)]
         loop.script.main_values.learn(values_of_main)
         if any(of_all.lacks_values):
@@ -306,23 +262,26 @@ class Boundaries:
             self.admission.lacks_values = False
         loop.script.large_values.review(of_all.large_values, partial(workers.gather, "compares large variables"))
         if has_own_values:
-            loop.ranks.sharded.review(of_all.sharded_variables)
+            loop.ranks.review(of_all.ranks)
         loop.checks.rechecks.is_hurried = any(of_all.is_hurried)
         if loop.checks.rechecks.is_hurried:
             self._member.agree_on_epoch(self._member.entered_epoch)
         are_all_ready = all(of_all.are_new_members_ready)
         # New members skip the steps up to this inspection.
         must_inspect = any(of_all.is_inspection_due) or (are_all_ready and self._has_new_members)
-        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated)
+        self._had_news = must_inspect or bool(values_of_main) or has_evaluated
         if self._awaits_main or not self._status.is_between_steps:
             loop.engine.wait_for_pending_step()
-        if any(of_all.has_evaluated):
+        if has_evaluated:
             loop.checks.comparison.follow_evaluation()
-        if must_inspect and snapshots is not None and not is_safe_point:  # a replay may skip all that lies before
-            snapshots.commit_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
         if must_inspect:
+            loop.ranks.before_inspection()
             loop.replayed.inspector.inspect()
         return are_all_ready
+
+    def _large_values(self) -> Any:
+        ranks = self._loop.ranks
+        return self._loop.script.suspects(ranks.large_paths if ranks.are_several else ())
 
     @property
     def _has_new_members(self) -> bool:
@@ -364,62 +323,10 @@ class Boundaries:
         return False
 
     def _awaits_ranks(self) -> bool:
-        """Return whether the job must go on waiting for the replacements of failed ranks. Collective.
-
-        If none comes, the job shrinks, or saves and ends if a collective over all ranks may affect its training.
-        """
-        loop = self._loop
-        if reason := self._why_ranks_are_needed():
-            review = loop.workers.waiting.review(reason, is_coming=self.is_replacement_coming)
-            why_unshrinkable = loop.ranks.steering.why_unshrinkable
-            remedy = choose_remedy(
-                is_coming=not review.why_over, can_wait=True, can_restart=False, can_shrink=not why_unshrinkable
-            )
-            if remedy is Remedy.WAIT or review.is_stopped:  # the next exchange lets all leave, without a further step
-                return True
-            ranks = ", ".join(map(str, self._missing_ranks()))
-            if remedy is Remedy.END:
-                loop.workers.waiting.end()
-                if loop.ranks.size:
-                    loop.ranks.snapshots.collect_through_group()
-                loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {why_unshrinkable}")
-            goes_on = loop.ranks.sharded.are_awaited and loop.ranks.why_unshrinkable is None
-            if goes_on and self._workers.is_first:
-                worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
-        loop.workers.waiting.end()
-        return False
-
-    def _why_ranks_are_needed(self) -> str:
-        """Return why the job must wait here for the replacements of failed ranks; empty if it can go on without them.
-
-        An unsharded model with one worker per rank waits in `Ranks.wait` instead.
-        """
-        loop = self._loop
-        if not loop.ranks.lack_workers:
-            return ""
-        if self._status.is_between_steps and loop.ranks.sharded.are_awaited:
-            return "the script's loop needs all ranks"
-        if (
-            loop.assignment.partners > 1
-            or loop.status.is_recomputing
-            or self._member.step >= loop.data.epochs.last_step
-        ):
-            return ""
-        if loop.engine.is_repeating_step:
-            return ""
-        if self._status.is_between_steps and loop.ranks.are_awaited_for_start:
-            return "the training is to begin with all ranks"
-        if self._status.kind.is_of_framework and self._member.step + 1 == loop.data.epochs.last_step:
-            return "the training is to end with all ranks"
-        collective_affects_training = (
-            self._status.kind.is_of_framework and loop.replay.is_recorded and loop.ranks.steering.why_unshrinkable
-        )
-        return "the script may sum the variables of all ranks next" if collective_affects_training else ""
-
-    @property
-    def is_replacement_coming(self) -> bool:
-        client = self._member.client
-        return len(client.newest_view.members) > len(self._workers.ids) or bool(client.coming_ranks)
+        """Return whether the job must go on waiting for the replacements of failed ranks, or else end that wait."""
+        if not (must_wait := self._loop.ranks.must_wait()):
+            self._workers.waiting.end()
+        return must_wait
 
     def _end_script(self) -> NoReturn:
         """End the script of a worker that has left the job.
@@ -442,22 +349,12 @@ class Boundaries:
         member = self._member
         with suppress(Dismissed):  # the others have finished and left already
             self._until_agreed("has ended its training", self._save_last)
-        if (
-            self._loop.ranks.lack_workers
-            and self._workers.is_first
-            and self._status.kind.driver is not Driver.JOB_STEPS
-        ):
-            worker_log.warning(ENDS_WITHOUT.format(ranks=", ".join(map(str, self._missing_ranks()))))
+        self._loop.ranks.end_training()
         if isinstance(member.client, NodeClient):
             self.stay_for_next_training()
         else:
             member.client.finish()
         note_finished(member, is_early=is_early)
-
-    def _missing_ranks(self) -> list[int]:
-        """Return the ranks of the script's world that have no worker with the state, for messages."""
-        present = {*map(self._member.entered_view.rank_of, self._workers.ids)}
-        return [rank for rank in range(self._status.kind.world_size) if rank not in present]
 
     def _save_last(self, _: bool) -> bool:
         """Write the training's last checkpoint, and return whether no member has failed before all were done.
@@ -466,7 +363,7 @@ class Boundaries:
         """
         if self._awaits_main:
             main_restart.between_steps(self._loop)
-        self._loop.checkpointing.last_step.keep_variables()
+        self._loop.ranks.keep_last_step()
         self._loop.checkpointing.save_last()
         return self._workers.agree()
 

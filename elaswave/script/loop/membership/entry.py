@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -20,22 +20,21 @@ from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition, LoopRequest
 from elaswave.script.data.generators import script_variables, seeds_in
-from elaswave.script.data.rank_data import rank_data_of
-from elaswave.script.data.rank_loaders import RankBatches
 from elaswave.script.data.seeds import generators_of
 from elaswave.script.loop.buffers.buffers import AccumulationIndex, Buffers
-from elaswave.script.loop.checkpoints import saver, state
+from elaswave.script.loop.checked import CheckedLoop
+from elaswave.script.loop.checkpoints import resume
 from elaswave.script.loop.checkpoints.position import Position, position_for_script
 from elaswave.script.loop.gradients.saved_scales import take_scales
 from elaswave.script.loop.kind import Driver
+from elaswave.script.loop.main_worker.files import Files
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import as_successor
-from elaswave.script.loop.steps.step import Step
+from elaswave.script.loop.membership.boundaries import Boundaries
+from elaswave.script.loop.steps.optimizer_hooks import OptimizerHooks
 from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.replay.replay import ReplayKind
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+from elaswave.script.replay.steps import Offer, Step
 
 NESTED_LOOPS = "a training begins within another one; end the first before, and evaluate within torch.no_grad()"
 OTHER_DIGITS = (
@@ -54,9 +53,14 @@ class LoopEntry:
     _first_epoch_size: int | None
     _loaded_scales: list[int] | None
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(
+        self, loop: CheckedLoop, boundaries: Boundaries, files: Files, optimizer_hooks: OptimizerHooks
+    ) -> None:
+        """Prepare to enter loops, with the other parts that a loop's start sets up."""
         self._loop = loop
-        self.own_seeds = list[int]()  # of the script's own generators, when its first loop began
+        self._boundaries = boundaries
+        self._files = files
+        self._optimizer_hooks = optimizer_hooks
 
     def open(self, loader: Any, request: LoopRequest) -> Position | None:
         """Set up a new loop over a loader: its index, batches, buffers, random generators and epochs.
@@ -75,13 +79,13 @@ class LoopEntry:
             raise ConfigError("elasticity.script_state", "explicit", why)
         loop.replay.pause()
         loop.close_left_step(resumes_script=False)
-        loop.checkpointing.last_step.begin_loop()
+        loop.checkpointing.values_at_end = None
         position = bookmark.read(loader)
         if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
             loop.status.first_index = position["loop"]
         variables = {"kept": loop.kept.given} if loop.script.is_explicit else script_variables()
         if loop.status.index < 0:
-            self.own_seeds = seeds_in({"modules": loop.kept.modules, "loader": loader, **variables})
+            loop.own_seeds = seeds_in({"modules": loop.kept.modules, "loader": loader, **variables})
             loop.status.cursor = replace(
                 loop.cursor, seed=loop.member.config.training.seed, script_seed=torch.initial_seed()
             )
@@ -93,20 +97,32 @@ class LoopEntry:
             raise ConfigError("job.steps", "this job", why)
         self._loaded_scales = take_scales(loop.kept.optimizers, request.after)
         loop.kernels.begin_loop()
-        is_of_ranks = rank_data_of(loader) is not None
-        loop.script.begin(None if is_of_ranks else loader)  # a new worker must not get another rank's
-        loop.data.batches = self._open_batches(RankBatches if is_of_ranks else Batches, loader)
+        batches_class = loop.ranks.batches_of(loader)
+        loop.script.begin(loader if batches_class is Batches else None)  # a new worker must not get another rank's
+        loop.data.batches = self._open_batches(batches_class, loader)
         bookmark.attach(loader, partial(position_for_script, loop))
         self.sort_buffers()
         loop.checks.unused_gradients.begin_loop()
         loop.kept.begin_loop()
         loop.ranks.begin_loop(loop.status.kind.for_loader(loader))
+        self._check_synchronized_norms()
         loop.generators.of_attributes = list(generators_of([*loop.kept.modules, loader.dataset]))
         loop.generators.find({"modules": loop.kept.modules, **variables}, loop.generators.of_attributes)
         self._first_epoch_size = loop.data.batches.size(request.first_epoch)
         loop.data.epochs = request.epochs_after(loop.member.step, self._first_epoch_size)
         loop.status.cursor = replace(loop.cursor, next_batch=position.get("place") if position else None)
         return position
+
+    def _check_synchronized_norms(self) -> None:
+        """Keep a job with SyncBatchNorm from shrinking; raise NotElastic if its survivors wouldn't wait for a rank.
+
+        A worker that computes several ranks would repeat the step twice for each such layer.
+        """
+        layers = (pair for module in self._loop.kept.modules for pair in module.named_modules())
+        name = next((name for name, layer in layers if isinstance(layer, torch.nn.SyncBatchNorm)), None)
+        if name is not None:
+            reason = "is a SyncBatchNorm, which needs all workers at once"
+            self._loop.ranks.require_all(NotElastic("model", name, reason, "use BatchNorm"))
 
     def sort_buffers(self) -> None:
         """Create the loop's `Buffers`, which decide how module buffers are combined over a step's batches.
@@ -165,15 +181,15 @@ class LoopEntry:
     def begin_training(self) -> None:
         """Install the optimizer hooks, identify the data, and begin the training, if this is its first loop."""
         loop = self._loop
-        if loop.optimizer_hooks.were_installed:
+        if self._optimizer_hooks.were_installed:
             return
         member = loop.member
-        loop.optimizer_hooks.install()
+        self._optimizer_hooks.install()
         member.set_data_identity(loop.data.batches.identity())
         contents = loop.data.batches.contents_of_objects() if this_worker.knows_rank else ""
         loop.data.digest = member.data_identity + contents
         if this_worker.knows_rank and member.view is None:
-            start_seed.follow(saver.marks_to_resume(loop))
+            start_seed.follow(resume.marks_to_resume(loop))
             start_seed.compare_data(loop.data.digest)
         # This number differs if workers have loaded different states.
         num_steps = loop.data.epochs.last_step - loop.data.epochs.steps_before
@@ -181,22 +197,20 @@ class LoopEntry:
         member.prepare_offer()
         loop.replayed.fallback.watch()
         main_tasks.follow(loop)
-        newcomer = Newcomer(
-            member, loop.workers, loop.replay, loop.status, loop.boundaries, loop.ranks.catch_up, loop.move_to
-        )
+        newcomer = Newcomer(loop, self._boundaries)
         loop.replay.begin_training(loop.workers, newcomer, is_later=member.interim_membership is not None)
         if member.view is not None:
-            loop.boundaries.begin_training()
+            self._boundaries.begin_training()
 
-    def catch_up(self, position: Position | None) -> abc.Generator[Step, None, bool]:
+    def catch_up(self, position: Position | None, offer: Offer[Step]) -> abc.Generator[Step, None, bool]:
         """Replay this loop's past steps from the journal (replay log); return False if that loop is over.
 
-        `position` is the one that the script has loaded from a checkpoint of its own, if any.
+        `position` is the one that the script has loaded from a checkpoint of its own, if any. `offer` yields one step.
         """
         loop = self._loop
         after = loop.data.request.after
         last_done = position["step"] + after if position else -after or None
-        if not (yield from loop.replayed.offer_steps(last_done)):
+        if not (yield from loop.replayed.offer_steps(last_done, offer)):
             return False
         if loop.workers.loop_index > loop.status.index:  # the checkpoint of a later loop, without a journal
             loop.replay.repeat_code()
@@ -216,17 +230,17 @@ class LoopEntry:
         self.end_replay()
         loop.replayed.inspector.begin_loop()
         loop.member.check_placement(loop.kept.parameters())
-        is_later_training = loop.boundaries.begins_later_training
-        loop.boundaries.begin_loop(lambda: self._begin_with_state(position))
+        is_later_training = self._boundaries.begins_later_training
+        self._boundaries.begin_loop(lambda: self._begin_with_state(position))
         if is_later_training and loop.member.step == loop.cursor.steps_before:  # only now do all have its seed
             self._compare_streams(position)
         unmark_denormals(loop.kept.optimizers)
-        loop.files.catch_up()
+        self._files.catch_up()
         loop.checkpointing.late_refusal.watch()
-        state.restore_script_state(loop)
+        resume.restore_script_state(loop)
         loop.checkpointing.loaded_state = None
         loop.status.is_initial_worker = False
-        loop.optimizer_hooks.has_stepped = False
+        self._optimizer_hooks.has_stepped = False
         loop.engine.num_shared = len(loop.kept.objects)
         if not loop.replayed.has_entered:
             loop.replay.record(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
@@ -288,11 +302,11 @@ class LoopEntry:
         if loop.workers.loop_index < loop.status.index:
             loop.workers.loop_index = loop.status.index
             loop.engine.share_newly_kept()
-        if loop.status.is_initial_worker and not loop.boundaries.begins_later_training:
+        if loop.status.is_initial_worker and not self._boundaries.begins_later_training:
             self._compare_streams(position)
         if position is not None:
             loop.move_to(position["step"], steps_before=position["before"], seed=position.get("seed", loop.cursor.seed))
-            state.adopt_marks(loop, position)
+            resume.adopt_marks(loop, position)
             loop.data.batches.resume(position)
         exponents = position.get("exponents") if position is not None else self._loaded_scales
         if exponents is not None and loop.gradients.fits(exponents):

@@ -1,12 +1,11 @@
 """Assigns the batches of a pass to the workers."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.membership.workers import ActiveWorkers
-    from elaswave.script.loop.ranks.ranks import Ranks
+from elaswave.script.loop.membership.workers import ActiveWorkers
+from elaswave.script.loop.ranks import Ranks
 
 Computed = tuple[tuple[str, frozenset[int]], ...]  # each worker's id, and the batches that it has computed
 
@@ -17,6 +16,7 @@ class BatchAssignment:
     It has an even share; the batches of failed workers go to the least loaded ones.
 
     Attributes:
+        ranks: those of the loop.
         all_batches: numbers of all batches of the pass.
         num_fillers: the number of filler batches that follow in the last round, where ranks need each other; they count
             as nothing.
@@ -33,10 +33,11 @@ class BatchAssignment:
     batches_at_once = 1
     pieces = 1
 
-    def __init__(self, workers: "ActiveWorkers", ranks: "Ranks") -> None:
+    def __init__(self, workers: ActiveWorkers, main_id: Callable[[], str]) -> None:
         """Start with no batches. Each step's micro-batches are divided among the workers, and again after a failure."""
         self._workers = workers
-        self._ranks = ranks
+        self._main_id = main_id
+        self.ranks = Ranks()
         self.current = 0
         self._redistributed: tuple[int, Computed] = -1, ()  # the agreement count at the last failure, and who had what
         self.begin(0)
@@ -108,7 +109,7 @@ class BatchAssignment:
         """Return the numbers of the batches of this step or evaluation that this worker has still to compute."""
         agreed, computed = self._redistributed
         size = len(self.all_batches)
-        ranks = self._ranks
+        ranks = self.ranks
         # Batches are redistributed only in the pass in which the members have changed.
         if computed and agreed == self._workers.agreements and not (ranks.are_real and self._is_of_step):
             planned = share_of_rest(self._workers.own_id, computed, size, ranks.whole or size)
@@ -119,7 +120,16 @@ class BatchAssignment:
     @property
     def turn(self) -> int:
         """This worker's index among those that divide the batches, counted from the main worker."""
-        return self._ranks.own if self._ranks.are_real else self._ranks.turn_after_main
+        return self.ranks.own if self.ranks.are_real else self._turn_after_main
+
+    @property
+    def _turn_after_main(self) -> int:
+        """The place of this worker among the present ones, in the order in which they get batches.
+
+        The main worker is first, so it prints losses of the same batches.
+        """
+        ids = self._workers.ids
+        return (ids.index(self._workers.own_id) - ids.index(self._main_id())) % len(ids)
 
     @property
     def piece(self) -> int:
@@ -138,10 +148,10 @@ class BatchAssignment:
 
         If a rank's batches stay together, the share consists of all batches of some ranks.
         """
-        ranks = self._ranks
+        ranks = self.ranks
         if ranks.are_real and (self._is_of_step or not ranks.missing):
             return range(ranks.own, batches, ranks.size)
-        own_ranks = range(ranks.turn_after_main, ranks.whole or batches, len(self._workers.ids))
+        own_ranks = range(self._turn_after_main, ranks.whole or batches, len(self._workers.ids))
         return [number for rank in own_ranks for number in range(rank, batches, ranks.whole or batches)]
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:

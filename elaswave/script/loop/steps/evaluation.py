@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.base.device_copies import finish_reads
 from elaswave.errors import ConfigError, PeerLost
@@ -10,13 +10,11 @@ from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES, EVALUATION
+from elaswave.script.loop.checked import CheckedLoop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.steps.shared_batches import SharedBatches, batch_totals, exchange_collected, pending_logs
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state.rng_resharding import key_of, restoring
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 
 class Evaluation(SharedBatches):
@@ -28,7 +26,7 @@ class Evaluation(SharedBatches):
 
     def __init__(
         self,
-        loop: "Loop",
+        loop: CheckedLoop,
         size: int,
         get_batch: Callable[[int], Any],
         first_batch: Callable[[], Any],
@@ -41,7 +39,7 @@ class Evaluation(SharedBatches):
             first_batch: loads the one batch that a replay computes.
             on_end: called when this worker's loop over its share ends, to close the loader.
         """
-        super().__init__(loop.assignment, loop.replay, loop.status)
+        super().__init__(loop.assignment, loop.replay, lambda: loop.is_catching_up)
         self._loop = loop
         self._size = size
         self._get_batch = get_batch
@@ -149,7 +147,7 @@ class Evaluation(SharedBatches):
                 loop.assignment.done[number] = self._end_batch()
 
 
-def share(loop: "Loop", loader: Any) -> Evaluation:
+def share(loop: CheckedLoop, loader: Any) -> Evaluation:
     """Return an evaluation that divides a loader's batches among the workers; see `Job.share`."""
     if loop.status.index < 0 or loop.member.has_finished:
         why = (
@@ -180,7 +178,7 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
     )
 
 
-def share_list(loop: "Loop", batches: Sequence[Any]) -> Evaluation:
+def share_list(loop: CheckedLoop, batches: Sequence[Any]) -> Evaluation:
     """Return an evaluation that divides a list of batches among the workers."""
     loop.close_left_step()
     return Evaluation(loop, len(batches), batches.__getitem__, lambda: batches[0])

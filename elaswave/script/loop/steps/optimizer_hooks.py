@@ -2,19 +2,17 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.errors import ConfigError, NotElastic
+from elaswave.script.loop.checked import CheckedLoop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import as_successor
 from elaswave.state.placeholders import is_sharded
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 
 class OptimizerHooks:
@@ -22,15 +20,13 @@ class OptimizerHooks:
 
     Attributes:
         has_stepped: an optimizer has done a step; a caller clears it before the code that it wants to check.
-        last_stepped: number of the last step in which a kept optimizer has changed the weights.
         steps_by_closure: optimizers call closures for the gradients, so they may start before the batches are computed.
     """
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: CheckedLoop) -> None:
         """Prepare the hooks that run before and after each `optimizer.step()`; `install` registers them."""
         self._loop = loop
         self.has_stepped = False
-        self.last_stepped = 0
         self.steps_by_closure = False
         self._handles = list[RemovableHandle]()
         self._was_noting_numbers = list[bool]()  # a stack of `numbers.is_active`, as optimizer steps may nest
@@ -61,15 +57,14 @@ class OptimizerHooks:
             reason = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
             raise NotElastic("optimizer.step()", f"step {loop.member.step + 1}", reason, "move it there")
         if self._is_kept(optimizer):
-            loop.before_update()
+            main_tasks.before_update()
             if not loop.is_catching_up:
                 _check_squares(optimizer, loop.member.step + 1)
         self._was_noting_numbers.append(loop.replay.numbers.is_active)
         loop.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
         if not loop.replay.is_on:
             loop.checks.unused_gradients.note_update()
-            if loop.ranks.are_several and not loop.status.kind.is_of_framework:
-                loop.ranks.snapshots.note_update()
+            loop.ranks.note_update()
         elif self._is_kept(optimizer):
             self._replay_update(optimizer)
             if self.steps_by_closure and options.get("closure"):
@@ -78,8 +73,8 @@ class OptimizerHooks:
 
     def _replay_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Keep an optimizer from changing weights in a replay; a replacement gets the survivors' updated ones."""
+        self._loop.ranks.replay_update(optimizer)
         self._loop.replayed.before_optimizer(optimizer)
-        self._loop.ranks.step_copies.update(weight for group in optimizer.param_groups for weight in group["params"])
 
     def _replay_closure(self, optimizer: torch.optim.Optimizer, closure: Callable[[], Any]) -> Any:
         """Call an optimizer's closure in a replay, where hooks may read the gradients, and then hide those again.
@@ -89,7 +84,7 @@ class OptimizerHooks:
         loop = self._loop
         were_hidden = loop.replayed.show_gradients()
         loss = closure()
-        if loop.replay.is_on and (were_hidden or loop.ranks.catch_up.is_past_safe_point):
+        if loop.replay.is_on and (were_hidden or loop.ranks.is_live):
             self._replay_update(optimizer)
         return loss
 
@@ -100,7 +95,7 @@ class OptimizerHooks:
             loop.replay.numbers.is_active = True
         loop.replayed.show_gradients()
         if self._is_kept(optimizer):
-            self.last_stepped = loop.member.step + 1
+            loop.status.last_stepped = loop.member.step + 1
             as_successor.wait_for_state(loop.replay)
             main_tasks.pass_point("optimizer.step")
 

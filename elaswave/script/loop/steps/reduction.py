@@ -1,50 +1,36 @@
 """The end of a pass: the workers exchange their reports, check them, and reduce gradients and buffers."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 
 from elaswave.base.device import CPU
-from elaswave.base.device_copies import finish_reads
+from elaswave.base.device_copies import PendingRead, finish_reads
 from elaswave.communicator.reports import Reports, maxima, sparse_rows
 from elaswave.core.recheck.checker import CorruptionResponse
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.events import StepPart
 from elaswave.run.telling import tell_warning
 from elaswave.script.loop.buffers.buffers import FirstBatch
-from elaswave.script.loop.collectives.batch_collectives import have_all_results
-from elaswave.script.loop.ranks.rank_snapshots import Meeting
+from elaswave.script.loop.checked import CheckedLoop
+from elaswave.script.loop.engine_hooks import SideReport
 from elaswave.script.loop.steps.pass_state import PassState
 from elaswave.script.loop.steps.shared_batches import BatchTotals, batch_totals, exchange_collected, pending_logs
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.sums import Sums
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.steps.step import Step
-
 STALE = -1.0  # in place of a divisor: a script has changed gradients after their reduction began
-RESCALED = (
-    "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
-    "exact sums. What it counts is undone, but what it prints appears twice; see docs/differences.md"
-)
 Report = dict[str, Any]  # what a worker tells the others when it has computed its batches
-
-
-class SideReport(NamedTuple):
-    """Something that travels with the reports of a pass, and has nothing to do with its gradients."""
-
-    make: Callable[[], Any]
-    learn: Callable[[list[Any]], None]
 
 
 class Reduction:
     """One attempt to combine what all workers have computed in a pass over a step's batches."""
 
-    def __init__(self, loop: "Loop", step: "Step", state: PassState, own_collected: Mapping[int, Any]) -> None:
+    def __init__(self, loop: CheckedLoop, step: StepState, state: PassState, own_collected: Mapping[int, Any]) -> None:
         """Prepare one attempt to reduce all workers' gradients, buffers and collected values after a step's batches."""
         self._loop = loop
         self._step = step
@@ -62,7 +48,6 @@ class Reduction:
         rechecks = summaries["rechecks"]
         if self._must_recompute(sums, reports, rechecks, largest):
             return False
-        self._pass.release_gradients(sums)
         totals: BatchTotals = summaries["batches"]
         totals.check(len(self._step.batches))
         is_audited = loop.checks.rechecks.audits_sums(rechecks)
@@ -80,12 +65,9 @@ class Reduction:
         )
         self._pass.once_samples = loop.once.exchange([report["once"] for report in reports])
         loop.reports.record_ballot(self._step, [] if loop.assignment.piece else sorted(loop.assignment.done))
-        if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
+        if not self._agree():
             return False
 
-        loop.ranks.is_pass_void = False
-        if loop.ranks.size:
-            loop.ranks.snapshots.commit()
         sums.set_gradients(summaries["touched"], largest)
         self._pass.sparse.make_sparse(used_rows)
         self._step.has_finite_gradients = math.inf not in largest
@@ -96,14 +78,14 @@ class Reduction:
         self._step.collected = collected
         return True
 
-    def _exchange_reports(self, sums: Sums) -> Reports:
-        """Exchange which batches each worker has, how large their gradients are, and what else has changed."""
+    def _agree(self) -> bool:
+        """Return whether the pass counts. It doesn't if a worker was lost meanwhile: its batches come to the others."""
+        return self._loop.engine.agree()
+
+    def _pending_reads(self, sums: Sums) -> list[PendingRead]:
+        """Return what this worker's report needs to have read from the device."""
         loop = self._loop
-        overlaps = loop.engine.computes_alone
-        overlapped_divisor = sums.overlap_remaining(self._pass.gradient_group(sums)) if overlaps else None
-        capture = loop.ranks.snapshots.capture() if loop.ranks.are_several else None
-        pending_reads = [
-            *(capture.pending_reads() if capture else ()),
+        return [
             *pending_logs(loop.assignment.done),
             *sums.pending_reads(),
             *loop.buffers.pending_reads(),
@@ -112,9 +94,31 @@ class Reduction:
             *loop.checks.rechecks.pending_reads(),
             *loop.engine.pending_reads(),
         ]
-        finish_reads(pending_reads, loop.member.communicator.read)  # the step's one wait for the device
+
+    def _side_reports(self) -> list[SideReport]:
+        """Return what other components, such as trackers and checkpoints, add to the reports of each pass."""
+        loop = self._loop
+        side_reports = [
+            SideReport(lambda: loop.reports.trackers.report() if loop.is_main else None, loop.reports.trackers.learn),
+            SideReport(
+                loop.saver.report, lambda reports: loop.saver.learn(reports, informs_user=loop.workers.is_first)
+            ),
+            *loop.engine.side_reports(),
+        ]
+        if this_worker.is_unedited:
+            side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
+        if stream := loop.data.batches.stream:
+            side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
+        return side_reports
+
+    def _exchange_reports(self, sums: Sums) -> Reports:
+        """Exchange which batches each worker has, how large their gradients are, and what else has changed."""
+        loop = self._loop
+        overlaps = loop.engine.computes_alone
+        overlapped_divisor = sums.overlap_remaining(self._pass.gradient_group(sums)) if overlaps else None
+        finish_reads(self._pending_reads(sums), loop.member.communicator.read)  # the step's one wait for the device
         loop.engine.confirm_results()
-        side_reports = _side_reports(loop)
+        side_reports = self._side_reports()
         own_report = {
             "overlapped_divisor": STALE if overlaps and sums.has_stale_overlap else overlapped_divisor,
             "sparse": self._pass.sparse.report(),
@@ -125,8 +129,6 @@ class Reduction:
             "is_noisy": loop.gradients.is_noisy,
             "collects": bool(self._own_collected),
             "once": loop.once.report(),
-            "collectives": loop.collectives.report(),
-            "variables": capture and loop.ranks.snapshots.offer(Meeting.REDUCTION, capture),
             "side": [side_report.make() for side_report in side_reports],
         }
         loop.member.reach(StepPart.REDUCE)
@@ -139,8 +141,6 @@ class Reduction:
             touched=maxima(sums.touched, bool),
             rechecks=sparse_rows(loop.workers.group, loop.checks.rechecks.report()),
         )
-        if capture is not None:
-            loop.ranks.snapshots.receive([report["variables"] for report in reports])
         if not loop.checks.rechecks.doubts_processor([report["failed_check"] for report in reports]):
             is_known = any(report["is_noisy"] for report in reports)
             if loop.member.device != CPU and (
@@ -174,8 +174,7 @@ class Reduction:
         """Return whether the step's gradients must be computed or summed again, after correcting the cause.
 
         They must if the workers' results or buffers differed, a collective's guessed result was wrong, the fixed-point
-        scales did not fit, or the script changed gradients after their reduction began. It must if results or buffers
-        differed, a collective's guess was wrong, scales did not fit, or the script changed gradients unseen.
+        scales did not fit, or the script changed gradients after their reduction began.
         """
         loop = self._loop
         states_of_workers = [report["state"] for report in reports]
@@ -190,13 +189,7 @@ class Reduction:
             sums, loop.checks.rechecks.review_determinism([report["failed_check"] for report in reports])
         ):
             return True
-        of_collectives = [report["collectives"] for report in reports]
-        if (knowledge := loop.collectives.review(of_collectives)) is not None:
-            if loop.workers.agree():
-                self._step._begin_pass_anew(sums, knowledge)
-            return True
-        ruling = loop.checks.rechecks.review_batches(rechecks, had_results=have_all_results(of_collectives))
-        if self._is_overruled(sums, ruling):
+        if self._are_batches_wrong(sums, rechecks):
             return True
         is_stale = any(report["overlapped_divisor"] == STALE for report in reports)
         if not (is_stale or sums.needs_rescaling(largest)):
@@ -204,13 +197,17 @@ class Reduction:
         if loop.workers.agree():
             if not is_stale:
                 sums.rescale(largest)
-            if self._pass.retains_batches and not is_stale:
-                self._pass.sum_again(sums)
-            elif not loop.gradients.sum_again():
-                if loop.ranks.sharded.are_complete or (loop.ranks.are_real and not is_stale):
-                    loop.checks.hints.tell_any_script("rescaled", RESCALED.format(step=self._step.number))
+            if not self._sum_again(sums, is_stale=is_stale):
                 self._step._begin_pass_anew(sums)
         return True
+
+    def _are_batches_wrong(self, sums: Sums, rechecks: Sequence[Report], *, had_results: bool = True) -> bool:
+        """Compare the batches that two workers have computed, and act if they differ; see `Rechecks.review_batches`."""
+        return self._is_overruled(sums, self._loop.checks.rechecks.review_batches(rechecks, had_results=had_results))
+
+    def _sum_again(self, sums: Sums, *, is_stale: bool) -> bool:
+        """Add the batches' gradients to the sums once more, and return False if they were not kept."""
+        return self._loop.gradients.sum_again()
 
     def _is_overruled(self, sums: Sums, ruling: CorruptionResponse | None) -> bool:
         """Act on a decision (ruling) of the checks for data corruption, and restart the step's batches.
@@ -257,22 +254,3 @@ class Reduction:
             return statistics, buffers.of_first_batch
         sent = states.broadcast(group, [*buffers.of_first_batch], source, self._loop.member.device)
         return statistics, FirstBatch(*sent)
-
-
-def _side_reports(loop: "Loop") -> list[SideReport]:
-    """Return what other components, such as trackers and checkpoints, piggyback on each step's status all-gather."""
-    side_reports = [
-        SideReport(lambda: loop.reports.trackers.report() if loop.is_main else None, loop.reports.trackers.learn),
-        SideReport(
-            loop.checkpointing.saver.report,
-            lambda reports: loop.checkpointing.saver.learn(reports, informs_user=loop.workers.is_first),
-        ),
-        *loop.engine.side_reports(),
-    ]
-    if this_worker.is_unedited:
-        side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
-    if loop.ranks.whole > 1:
-        side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))
-    if stream := loop.data.batches.stream:
-        side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
-    return side_reports

@@ -1,7 +1,7 @@
 """What steps and evaluations have in common: each worker computes some batches, and all get the results."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -11,7 +11,6 @@ from elaswave.base.device_copies import PendingRead
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import Summary, concatenation
 from elaswave.errors import ConfigError, CorruptState, NotElastic
-from elaswave.script.loop.status import LoopStatus
 from elaswave.script.loop.steps.assignment import BatchAssignment
 from elaswave.script.replay.replay import Replay
 from elaswave.state import states
@@ -51,11 +50,11 @@ class SharedBatches:
     RESULTS = ("means", "totals", "collected", "number", "epoch", "ends_epoch", "batches")
     """Attributes that count as values of the script: it may hold a step or an evaluation, and read them later."""
 
-    def __init__(self, assignment: BatchAssignment, replay: Replay, status: LoopStatus) -> None:
+    def __init__(self, assignment: BatchAssignment, replay: Replay, is_catching_up: Callable[[], bool]) -> None:
         """Start with no results. The batches are divided among the workers, and logged numbers are reduced over all."""
         self._assignment = assignment
         self._replay = replay
-        self._status = status
+        self._is_catching_up = is_catching_up
         self._weight = 1.0
         self._logged = dict[str, float | torch.Tensor]()
         self.means: dict[str, float] = {}
@@ -131,7 +130,7 @@ class SharedBatches:
         """Return a logged metric by name; NaN if a worker that catches up lacks it, and otherwise raise KeyError."""
         if name in values:
             return values[name]
-        if self._status.is_catching_up:
+        if self._is_catching_up():
             return math.nan
         logged_names = ", ".join(values) or "nothing"
         raise KeyError(

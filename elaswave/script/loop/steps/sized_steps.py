@@ -1,15 +1,16 @@
 """What `job.steps` returns."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, Self
+from typing import Any, Generic, Self, TypeVar
 
 from torch.utils.data import IterableDataset
 
 from elaswave.script.data.epochs import LoopRequest
-from elaswave.script.loop.steps.step import Step
+
+Step = TypeVar("Step")
 
 
-class Steps(Iterator[Step]):
+class Steps(Iterator[Step], Generic[Step]):
     """The steps of a loop, and with `len()` their number, for schedulers and progress bars.
 
     `on_entry` is called whenever the script begins to iterate over them.

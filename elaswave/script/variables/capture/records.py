@@ -438,3 +438,11 @@ def _parse_entries(num_known: int, length: int, positions: Any, texts: Any) -> d
 
 def _are(kind: type, values: Any) -> bool:
     return type(values) is list and (not values or {*map(type, values)} == {kind})
+
+
+def as_tensor(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def as_bytes(tensor: torch.Tensor) -> bytes:
+    return tensor.numpy().tobytes()

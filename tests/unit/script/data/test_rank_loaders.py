@@ -11,10 +11,10 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.ranks.rank_data import RankData
+from elaswave.integrations.ranks.rank_loaders import InterleavedRanks, compared
 from elaswave.script.data import own_iteration
 from elaswave.script.data.batches import Batches
-from elaswave.script.data.rank_data import RankData
-from elaswave.script.data.rank_loaders import InterleavedRanks, compared
 
 RANKS = 3
 seen = SimpleNamespace(rank=None, rows=[])

@@ -11,15 +11,13 @@ from elaswave.errors import CorruptState
 from elaswave.script.loop.steps.assignment import BatchAssignment
 from elaswave.script.loop.steps.shared_batches import add_up
 
-NO_RANKS: Any = SimpleNamespace(whole=0, are_real=False, turn_after_main=0)
-
 
 def assignments(ids: str, num_batches: int, num_ranks: int = 0) -> dict[str, BatchAssignment]:
     by_worker = {}
-    for turn, worker_id in enumerate(ids):
-        ranks: Any = SimpleNamespace(whole=num_ranks, are_real=False, turn_after_main=turn)
+    for worker_id in ids:
         workers: Any = SimpleNamespace(ids=list(ids), own_id=worker_id, agreements=0)
-        by_worker[worker_id] = BatchAssignment(workers, ranks)
+        by_worker[worker_id] = BatchAssignment(workers, lambda: ids[0])
+        by_worker[worker_id].ranks = SimpleNamespace(whole=num_ranks, are_real=False)
         assert by_worker[worker_id].missing() == [], "no pass has begun"
         by_worker[worker_id].begin(num_batches)
     return by_worker
@@ -112,7 +110,7 @@ def test_a_worker_takes_whole_ranks_and_ends_those_that_it_has_begun():
 
 def test_a_distribution_holds_only_until_the_next_agreement():
     workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", agreements=0)
-    assignment = BatchAssignment(workers, NO_RANKS)
+    assignment = BatchAssignment(workers, lambda: "a")
     assignment.begin(4)
     assignment.redistribute({"a": None, "b": [0, 1, 2]})
     assert assignment.missing() == [3]
@@ -123,7 +121,7 @@ def test_a_distribution_holds_only_until_the_next_agreement():
 
 def test_a_batch_of_another_worker_counts_as_nothing():
     workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", agreements=0)
-    assignment = BatchAssignment(workers, NO_RANKS)
+    assignment = BatchAssignment(workers, lambda: "a")
     assert assignment.counts, "as does all that a script computes outside of a pass"
     assignment.begin(2)
     assignment.repeat(1)

@@ -6,8 +6,8 @@ import pytest
 from torch import nn
 
 from elaswave.errors import NotElastic
-from elaswave.script.loop.collectives import stored_ranks
-from elaswave.script.loop.collectives.batch_collectives import BatchCollectives
+from elaswave.integrations.ranks.collectives import stored_ranks
+from elaswave.integrations.ranks.collectives.batch_collectives import BatchCollectives
 
 
 def finding_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_back=True, real_ranks=0, are_own=True):
@@ -22,7 +22,7 @@ def finding_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_back
             kept=SimpleNamespace(modules=[model]),
             ranks=SimpleNamespace(size=real_ranks, sharded=SimpleNamespace(size=0), are_own=are_own, steering=steering),
         )
-        workers.append(BatchCollectives(loop))
+        workers.append(BatchCollectives(loop, loop.ranks))
         workers[-1].round_size = len(values)
         workers[-1].note_script_call(f"{call} at gather.py:1")
     for _ in range(2):

@@ -19,10 +19,11 @@ from torch import nn
 
 from elaswave.base.device import CPU
 from elaswave.errors import ProtocolError
-from elaswave.script.loop.ranks import neighbour_notes, rank_snapshots
+from elaswave.integrations.ranks import neighbour_notes, rank_snapshots
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture import holders, lists, outbox
-from elaswave.script.variables.own_values import OwnValues, RankValues
+from elaswave.script.variables.capture.records import RankValues
+from elaswave.script.variables.own_values import OwnValues
 
 Pair = namedtuple("Pair", "first second")
 
@@ -671,7 +672,7 @@ def test_ranks_that_index_their_objects_by_id_have_the_same_values():
 def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch):
     monkeypatch.setattr(rank_snapshots, "DELETED_PATHS_MAX", 5)
     own, neighbour = ranks = [Rank(losses={}, seen=None) for _ in range(2)]
-    snapshots = rank_snapshots.RankSnapshots(None, None, SimpleNamespace(own_values=own.values), *[None] * 4)
+    snapshots = rank_snapshots.RankSnapshots(Mock(), None, own.values)
     snapshots.schedules = SimpleNamespace(note=list)
     ring = neighbour_notes.Neighbours([1], [1])
     for step in range(40):

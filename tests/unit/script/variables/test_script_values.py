@@ -288,7 +288,7 @@ def test_a_wrapper_of_a_kept_optimizer_is_read_only_if_it_adds_to_the_state():
     kept.add(inner)
     held = SimpleNamespace(plain=Wrapper(inner), counting=Wrapper(inner, count=1), of_other=Wrapper(other))
     script = Script(Elasticity(), Changes(ScriptState.SHARE), kept, Recorder())
-    values = Values({"": held}, script._kept_ids()).by_path
+    values = Values({"": held}, script.kept_ids()).by_path
     assert [name for name in vars(held) if values[name].digest != UNKNOWN] == ["counting", "of_other"]
 
 

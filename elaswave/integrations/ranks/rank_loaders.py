@@ -33,12 +33,12 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.ranks.rank_data import RankData
 from elaswave.script.data.batches import Batches, digest_with_objects
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
 from elaswave.script.data.own_iteration import IteratedLoader, has_own_iteration
 from elaswave.script.data.prefetching import Upcoming
-from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.streams import Stream, identity_of_stream, no_batches_error
 from elaswave.script.data.whole_stream import WholeStream
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, key_of, restoring

@@ -1,6 +1,6 @@
 """How the replacement of a rank comes to the place where the others wait for it.
 
-It replays the script up to the safe point, see `loop/rank_snapshots`. There it gets the weights and its rank's
+It replays the script up to the safe point, see `rank_snapshots`. There it gets the weights and its rank's
 variables, and runs the script for real from then on. Where the others wait, it joins, and gets the state again, as it
 may have repeated changes that they had made before. If they wait within a pass, it joins before that pass, and takes
 the results of their collectives from their log.
@@ -22,27 +22,28 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum, auto
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import Notices, worker_log
+from elaswave.integrations.ranks.collectives.batch_collectives import BatchCollectives
+from elaswave.integrations.ranks.collectives.passes import copy_of
+from elaswave.integrations.ranks.rank_snapshots import Meeting, RankSnapshots, SafePoint
+from elaswave.integrations.ranks.step_copies import StepCopies
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
-from elaswave.script.loop.collectives.passes import copy_of
+from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.succession import as_successor
-from elaswave.script.loop.ranks.rank_snapshots import Meeting, SafePoint
 from elaswave.script.replay.replay import ReplayKind
+from elaswave.script.variables.capture.records import as_bytes, values_of
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.library_objects import has_variables_of_script
 from elaswave.script.variables.objects import running_frames
-from elaswave.script.variables.own_values import as_bytes, values_of
+from elaswave.script.variables.own_values import OwnValues
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import states
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 LOST = "the variables of rank {rank} were lost with its neighbours, so it goes on without its own {paths}"
 OTHER_VALUE = (
@@ -81,9 +82,20 @@ LIVE_STAGES = (CatchUpStage.LIVE, CatchUpStage.BEFORE_EVALUATION)
 class RankCatchUp:
     """Brings a rank's replacement from its replay, by way of the safe point, to the place where the survivors wait."""
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        own_values: OwnValues,
+        snapshots: RankSnapshots,
+        step_copies: StepCopies,
+        collectives: BatchCollectives,
+    ) -> None:
         """Prepare a failed rank's replacement to replay up to that rank's last snapshot, and then to rejoin."""
         self._loop = loop
+        self._own_values = own_values
+        self._snapshots = snapshots
+        self._step_copies = step_copies
+        self._collectives = collectives
         self.stage = CatchUpStage.NOT_AWAITED
         self._point: SafePoint | None = None
         self._package: Mapping[str, Any] = {}
@@ -107,7 +119,7 @@ class RankCatchUp:
             loop.status.is_computing and not loop.status.kind.is_of_framework
         )
         return [
-            loop.ranks.snapshots.point and [*loop.ranks.snapshots.point],
+            self._snapshots.point and [*self._snapshots.point],
             "" if is_between_steps else loop.replay.unfinished_events(),
         ]
 
@@ -117,10 +129,10 @@ class RankCatchUp:
         is_outside_of_batches = loop.status.present_step is not None and not loop.status.is_computing
         return {
             "is_in_pass": loop.status.is_computing,
-            "log": loop.collectives.log() if loop.status.is_computing else [],
+            "log": self._collectives.log() if loop.status.is_computing else [],
             "buffers": loop.buffers.start_values() if loop.status.is_computing else None,
             "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_outside_of_batches else None,
-            "copies": loop.ranks.step_copies.of_safe_point(),
+            "copies": self._step_copies.of_safe_point(),
             "trackers": loop.reports.trackers.run_ids,
             "exponents": loop.gradients.exponents,
         }
@@ -170,7 +182,7 @@ class RankCatchUp:
         """
         self.stage = CatchUpStage.NOT_AWAITED
         self._point = None
-        self._loop.ranks.step_copies.end_use()
+        self._step_copies.end_use()
 
     def pass_meeting(self, meeting: Meeting) -> None:
         """Fetch the weights and this rank's variables, if the meeting that the replay has reached is the safe point.
@@ -230,7 +242,7 @@ class RankCatchUp:
     def join_here(self, operand: Any = None) -> bool:
         """Join the job if the others wait at this place of the script, and return whether this process has joined.
 
-        The script is at a collective, to which it gives the `operand`, or at another place that calls `Ranks.wait`.
+        The script is at a collective, to which it gives the `operand`, or at another place that calls `wait`.
         """
         loop = self._loop
         replay = loop.replay
@@ -243,7 +255,7 @@ class RankCatchUp:
             event = replay.peek(can_join=True)
             self._operand = None
             if event is None:
-                loop.boundaries.entry.end_replay()
+                loop.entry.end_replay()
                 return True
         if event is not None and event.kind == ReplayKind.SHRINKING:
             replay.take(ReplayKind.SHRINKING)
@@ -263,7 +275,7 @@ class RankCatchUp:
             paths.update(dict(takewhile(lambda pair: not has_variables_of_script(pair[1]), running_frames())))
         if (stored := package["values"].get(loop.ranks.own)) is not None:
             paths.update(values_of(as_bytes(stored)).paths)
-        return paths | {*(loop.ranks.snapshots.capture().paths if self.is_past_safe_point else ())}
+        return paths | {*(self._snapshots.capture().paths if self.is_past_safe_point else ())}
 
     @contextmanager
     def keeping_own_values(self) -> Iterator[None]:
@@ -272,7 +284,7 @@ class RankCatchUp:
         That has the state of the survivor's callbacks, and within a pass, what later hooks have made of the rates.
         """
         loop = self._loop
-        snapshots = loop.ranks.snapshots
+        snapshots = self._snapshots
         if not (loop.status.kind.is_of_framework and self.is_past_safe_point):
             yield
             return
@@ -292,7 +304,7 @@ class RankCatchUp:
         loop = self._loop
         if self.stage is CatchUpStage.BEFORE_EVALUATION:
             self.stage = CatchUpStage.LIVE
-            loop.ranks.step_copies.set_weights_back()
+            self._step_copies.set_weights_back()
             return
         self._package = package
         self._results = deque(package["results"])
@@ -303,7 +315,7 @@ class RankCatchUp:
         loop.gradients.resume(place["exponents"])  # the script may write a checkpoint before it joins
         self._take_gradients(place)
         self._take_values(package)
-        loop.ranks.snapshots.schedules.restore(package["schedules"])
+        self._snapshots.schedules.restore(package["schedules"])
         self.stage = CatchUpStage.LIVE
         loop.replay.numbers.give(None)
         write_sandbox.end()
@@ -312,20 +324,20 @@ class RankCatchUp:
         loop.reports.trackers.resume(place["trackers"], logs=loop.ranks.own == 0)
         reads_gradients = loop.status.kind.reads_gradients or not loop.status.kind.is_of_framework
         if self._point is not None and self._point.meeting == Meeting.REDUCTION and reads_gradients:
-            loop.ranks.step_copies.take(place["copies"], self._step)
+            self._step_copies.take(place["copies"], self._step)
 
     def _take_values(self, package: Mapping[str, Any]) -> None:
         """Restore this rank's variables from its snapshot; if that is lost, those that are the same on all ranks."""
         loop = self._loop
         rank = loop.ranks.own
-        snapshots = loop.ranks.snapshots
+        snapshots = self._snapshots
         loop.script.note_answer(rank == 0)  # what a new main worker takes over is older than its own values
         loop.script.changes.changed_elsewhere -= {*package["changed"]}  # these changes are not of the hidden kind
         if (stored := package["values"].get(rank)) is not None:
             values = values_of(as_bytes(stored))
             if values.left_out:
                 of_survivor = values_of(as_bytes(package["of_survivor"]))
-                if lost := loop.script.own_values.drop_incomplete_modules(values, of_survivor):
+                if lost := self._own_values.drop_incomplete_modules(values, of_survivor):
                     worker_log.warning(STARTS_OVER.format(rank=rank, paths=format_paths(lost)))
             snapshots.restore(values)
             if values.left_out and self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
@@ -355,15 +367,15 @@ class RankCatchUp:
         if not self.is_past_safe_point or self._has_passed_update or not loop.status.is_in_step:
             return
         self._has_passed_update = True
-        if loop.ranks.step_copies.are_in_use and not self._package["is_shared_proven"]:
+        if self._step_copies.are_in_use and not self._package["is_shared_proven"]:
             return
         values = values_of(as_bytes(self._package["before_update"]))
         # A restored variable is another object, so it would miss what a collective is about to write in place.
         shared = {*self._package["shared"]} - self._paths_of_operand()
-        if not (paths := loop.ranks.snapshots.paths_unlike(values, shared)):
+        if not (paths := self._snapshots.paths_unlike(values, shared)):
             return
         aliases = {path for path in shared & values.records.keys() if values.records[path].is_alias}
-        loop.ranks.snapshots.restore(values, paths | aliases)
+        self._snapshots.restore(values, paths | aliases)
         if not self._package["is_shared_proven"]:
             names = format_paths(sorted(paths))
             worker_log.warning(UNPROVEN.format(rank=loop.ranks.own, paths=names, step=self._step))
@@ -380,7 +392,7 @@ class RankCatchUp:
         Nothing tells whether such a value is the rank's own, and it may have gone into a collective's operand.
         """
         loop = self._loop
-        snapshots = loop.ranks.snapshots
+        snapshots = self._snapshots
         alike_so_far = snapshots.changed_paths() - {*package["differing"]}
         if paths := snapshots.paths_unlike(values_of(as_bytes(package["at_wait"])), alike_so_far):
             step = loop.member.step + int(loop.status.is_in_step)
@@ -401,10 +413,10 @@ class RankCatchUp:
         ):
             self._warn_of_new_differences(package)
             self.before_update()
-        loop.ranks.snapshots.adopt(self._point, package)
+        self._snapshots.adopt(self._point, package)
         self._take_gradients(place)
         if place["is_in_pass"]:
-            loop.collectives.adopt_log(place["log"])
+            self._collectives.adopt_log(place["log"])
             loop.buffers.adopt(place["buffers"])
         loop.replay.continue_unfinished()
         as_successor.note_joined()

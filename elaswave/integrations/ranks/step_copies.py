@@ -27,18 +27,14 @@ never needed.
 
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
 from elaswave.base.device import CPU, never_used_memory
 from elaswave.base.log import worker_log
-from elaswave.core.member import Member
-from elaswave.script.kept import KeptObjects
-from elaswave.script.replay.replay import Replay
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.ranks.ranks import Ranks
+from elaswave.integrations.ranks.rank_snapshots import RankSnapshots
+from elaswave.script.loop.core import LoopCore
 
 SMALL_BYTES = 16 << 20
 HOST_BYTES_MAX = 2 << 30
@@ -70,19 +66,13 @@ class Use(Enum):
 
 
 class StepCopies:
-    """Copies gradients and weights after each backward pass, and gives them to the script of a replacement.
+    """Copies gradients and weights after each backward pass, and gives them to the script of a replacement."""
 
-    Attributes:
-        are_wanted: copies are to be made also if they are large.
-    """
-
-    def __init__(self, member: Member, kept: KeptObjects, replay: Replay, ranks: "Ranks") -> None:
+    def __init__(self, loop: LoopCore, snapshots: RankSnapshots) -> None:
         """Prepare to copy a step's gradients and weights, for a replacement that repeats the code after `backward`."""
-        self._member = member
-        self._kept = kept
-        self._replay = replay
-        self._ranks = ranks
-        self.are_wanted = False
+        self._loop = loop
+        self._kept = loop.kept
+        self._snapshots = snapshots
         self._use = Use.NONE
         self._copies = Copies()
         self._granted_bytes: int | None = None
@@ -90,9 +80,9 @@ class StepCopies:
 
     def learn(self, are_wanted: Sequence[bool]) -> None:
         """Allow large copies if any rank has asked for them in its report of a step."""
-        self.are_wanted = any(are_wanted)
-        if self.are_wanted and self._granted_bytes is None:
-            device = self._member.device
+        self._snapshots.wants_copies = any(are_wanted)
+        if self._snapshots.wants_copies and self._granted_bytes is None:
+            device = self._loop.member.device
             self._granted_bytes = HOST_BYTES_MAX if device == CPU else int(DEVICE_SHARE * never_used_memory(device))
 
     def after_backward(self) -> None:
@@ -103,7 +93,11 @@ class StepCopies:
         if self._use is Use.TAKEN:
             self._use = Use.IN_PLACE
             self._put_in_place()
-        elif self._ranks.are_several and not self._replay.is_on and (point := self._ranks.snapshots.point) is not None:
+        elif (
+            self._loop.ranks.are_several
+            and not self._loop.replay.is_on
+            and (point := self._snapshots.point) is not None
+        ):
             self._copy(point.serial)
 
     @torch.no_grad()
@@ -132,7 +126,7 @@ class StepCopies:
 
     def of_safe_point(self) -> list[Any] | None:
         """Return the copies if they belong to the present safe point; otherwise None."""
-        point = self._ranks.snapshots.point
+        point = self._snapshots.point
         return [*self._copies] if point is not None and [*point.serial] == self._copies.serial else None
 
     # -- in a replacement --------------------------------------------------------------------------------------
@@ -150,7 +144,7 @@ class StepCopies:
         self._use = Use.NONE if copies is None else Use.TAKEN
         self._copies = Copies(*copies or ())
         if copies is None:
-            worker_log.warning(NEWER_STATE.format(rank=self._ranks.own, step=step))
+            worker_log.warning(NEWER_STATE.format(rank=self._loop.ranks.own, step=step))
 
     def _put_in_place(self) -> None:
         """Give the parameters the copied gradients and weights, and keep the survivors' weights for `update`."""

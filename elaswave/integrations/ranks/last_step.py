@@ -21,20 +21,18 @@ divide all data among themselves, and say so. A failure within Lightning's `pred
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
-from elaswave.base import omissions
 from elaswave.core.ending import error_after_saving
+from elaswave.integrations.ranks.missing_rank import Remedy, choose_remedy
+from elaswave.integrations.ranks.rank_snapshots import RankSnapshots
 from elaswave.launch.worker.status import this_worker
-from elaswave.script.loop.checkpoints.state import LACKS_VARIABLES, script_state_of
-from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
+from elaswave.script.loop.checkpoints.state import script_state_of
+from elaswave.script.loop.loop import Loop
 from elaswave.script.variables.changes import copy_on_host
 from elaswave.state import state_copies, states
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 RUNS_AGAIN = " (what ran between the last step and the training's end runs again, and may count twice)"
 NUM_KEEPERS = 2  # so many of the first workers can write the last step
@@ -47,16 +45,14 @@ class LastStep:
     Attributes:
         script_state: the journal and the script's variables as the last step has left them; empty before the
             training's end, if a resumed run would train on, and if the weights had changed by then.
-        values: the script's variables from before the framework's last hooks, or the code after the loop; None until
-            `keep_values`.
-        rank_variables: those of this rank and its neighbours at that time, by rank.
+        rank_variables: the variables of this rank and its neighbours at `Checkpointing.keep_values`, by rank.
     """
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: Loop, snapshots: RankSnapshots) -> None:
         """Prepare to retain the state after the final step, to checkpoint it if a worker fails in the code after it."""
-        self._loop = loop
+        self.loop = loop
+        self._snapshots = snapshots
         self.script_state = dict[str, Any]()
-        self.values: Any = None
         self._digest = 0  # of the trained weights
         self._trained: Weights = []
         self._object_states = dict[int, Any]()  # by the id of a kept object
@@ -67,13 +63,13 @@ class LastStep:
 
         The first two workers get the variables of every rank. Collective; raises PeerLost.
         """
-        loop = self._loop
+        loop = self.loop
         if not (this_worker.is_unedited and loop.ranks.are_several and loop.engine.has_whole_state):
             return
         if loop.member.step < loop.data.epochs.last_step and not loop.replay.has_stored_exit:
             return  # the script has stopped early, and a resumed run would train on
         group = loop.workers.group
-        snapshots = loop.ranks.snapshots
+        snapshots = self._snapshots
         snapshots.collect_through_group(at_safe_point=True, earlier=self.rank_variables)
         if group.rank < NUM_KEEPERS:
             snapshots.for_checkpoint = states.send_to(group, snapshots.for_checkpoint, 0, range(1, NUM_KEEPERS))
@@ -86,91 +82,79 @@ class LastStep:
 
         A framework is about to change them in its last hooks, which a resumed run calls again.
         """
-        self._object_states[id(kept_object)] = self._loop.kept.state_of(kept_object)
-        self.keep_values()
+        self._object_states[id(kept_object)] = self.loop.kept.state_of(kept_object)
+        self.loop.checkpointing.keep_values()
 
-    def keep_values(self) -> None:
-        """Snapshot the script's variables for checkpoints, as a resumed run repeats the code that follows."""
-        loop = self._loop
-        if not loop.is_catching_up:
-            with omissions.tolerated(LACKS_VARIABLES):
-                self.values = loop.script.stored()
-        if loop.ranks.are_several and (loop.ranks.catch_up.is_past_safe_point or not loop.is_catching_up):
-            self.rank_variables = loop.ranks.snapshots.encoded_after_step()
-
-    def keep_loop_end(self) -> None:
-        """Snapshot the variables at the end of a loop, if a checkpoint of its last step may be written later."""
-        may_be_saved = self._loop.member.checkpoints.saves_at_end or this_worker.is_unedited
-        if may_be_saved and self.values is None:
-            self.keep_values()
+    def keep_rank_variables(self) -> None:
+        """Snapshot the variables of this rank and its neighbours, as a resumed run repeats the code that follows."""
+        loop = self.loop
+        if loop.ranks.are_several and (loop.ranks.is_live or not loop.is_catching_up):
+            self.rank_variables = self._snapshots.encoded_after_step()
 
     def begin_loop(self) -> None:
         """Drop the snapshots of the last loop's end."""
-        self.values = None
         self.rank_variables = {}
         self._object_states = {}
 
     def keep_weights(self) -> None:
         """Copy the trained weights to the host's memory, as a framework is about to load others."""
-        workers = self._loop.workers
+        workers = self.loop.workers
         if self.script_state and not self._trained and workers.own_id in workers.ids[:NUM_KEEPERS]:
             self._trained = self._copy_weights()
 
-    def for_checkpoint(self, state: dict[str, Any]) -> dict[str, Any]:
+    def for_checkpoint(self, state: dict[str, Any], script_state: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return a checkpoint's content: the loop's present `state`, overridden by the end-of-training snapshots."""
-        pairs = zip(self._loop.kept.objects, state["kept"], strict=True)
+        pairs = zip(self.loop.kept.objects, state["kept"], strict=True)
         kept = [self._object_states.get(id(kept_object), present) for kept_object, present in pairs]
-        return state | {"kept": kept} | (self.script_state or script_state_of(self._loop))
+        return state | {"kept": kept} | (self.script_state or script_state())
 
-    def save(self) -> None:
-        """Write the checkpoint of the last step, unless the script has changed the weights since the training."""
-        loop = self._loop
+    def save(self, save: Callable[[], None]) -> None:
+        """Call `save` with the trained weights in place, unless the script has changed them since the training."""
+        loop = self.loop
         present = self._copy_weights() if self._trained else []
         try:
             self._load(self._trained)
             if not self.script_state or loop.kept.digest() == self._digest:
-                loop.checkpointing.saver.save()
+                save()
         finally:
             self._load(present)
 
+    def report(self) -> list[Any]:
+        """Return whether all ranks are coming, whether a restart can begin from the last step, and this worker's id.
+
+        A restart must not have to repeat an earlier training of the script.
+        """
+        member = self.loop.member
+        are_all_coming = len(member.client.expected_ranks) >= self.loop.ranks.size and not member.client.is_leaving
+        can_skip_earlier_trainings = member.checkpoints.are_on or not member.training_index
+        can_restart = bool(self.script_state) and can_skip_earlier_trainings and member.restart.is_possible
+        return [are_all_coming, can_restart, self.loop.workers.own_id]
+
     def _copy_weights(self) -> Weights:
-        kept = self._loop.kept
+        kept = self.loop.kept
         return [(model, state_copies.copy_state(kept.state_of(model), copy_on_host)) for model in kept.modules]
 
     def _load(self, weights: Weights) -> None:
         for model, state in weights:
-            self._loop.kept.load_one(model, state)
+            self.loop.kept.load_one(model, state)
 
 
-def restart_from_last_step(loop: "Loop | None", why: str, gather: Callable[[Any], list[Any]]) -> None:
+def restart_from_last_step(last_step: LastStep | None, why: str, gather: Callable[[Any], list[Any]]) -> None:
     """Restart all workers from the last step of a finished training; return if that is impossible. Collective.
 
     Args:
-        loop: that of the training; None if the script has dropped it.
+        last_step: that of the training; None if the script has dropped it, or if it had no ranks.
         why: the reason, for the user.
         gather: returns a JSON value of each survivor, in the order of the training's workers.
     """
-    own_report = (
-        [False, False, ""] if loop is None else [_are_all_coming(loop), _can_restart(loop), loop.workers.own_id]
-    )
+    own_report = [False, False, ""] if last_step is None else last_step.report()
     are_coming, can_restart, worker_ids = zip(*gather(own_report), strict=True)
     remedy = choose_remedy(is_coming=all(are_coming), can_wait=False, can_restart=all(can_restart), can_shrink=True)
-    if loop is None or remedy is not Remedy.RESTART:
+    if last_step is None or remedy is not Remedy.RESTART:
         return
+    loop = last_step.loop
     if worker_ids[0] == loop.workers.own_id:
         loop.checkpointing.late_refusal.write_checkpoint()
     gather("waits for the checkpoint")
     if all(gather(loop.member.restart.finds_last_step)):
         loop.member.restart.go_back(why + RUNS_AGAIN, error_after_saving(loop.member, why))
-
-
-def _are_all_coming(loop: "Loop") -> bool:
-    client = loop.member.client
-    return len(client.expected_ranks) >= loop.ranks.size and not client.is_leaving
-
-
-def _can_restart(loop: "Loop") -> bool:
-    """Return whether a restart can begin from the last step, and need not repeat an earlier training of the script."""
-    member = loop.member
-    can_skip_earlier_trainings = member.checkpoints.are_on or not member.training_index
-    return bool(loop.checkpointing.last_step.script_state) and can_skip_earlier_trainings and member.restart.is_possible

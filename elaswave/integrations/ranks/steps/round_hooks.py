@@ -19,20 +19,19 @@ the first round computes one that doesn't count.
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.ranks.collectives.batch_collectives import BatchCollectives
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
+from elaswave.script.loop.core import LoopCore
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.timeline import Timeline
 from elaswave.state.placeholders import is_sharded
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.steps.step import Step
 
 END_OF_ROUND: Any = object()  # comes in place of a batch
 SEES_LATER_VALUES = (
@@ -57,8 +56,9 @@ class RoundHooks:
 
     def __init__(
         self,
-        loop: "Loop",
-        step: "Step",
+        loop: LoopCore,
+        step: StepState,
+        collectives: BatchCollectives,
         *,
         opens_rounds: bool = False,
         has_hooks: bool = True,
@@ -70,6 +70,7 @@ class RoundHooks:
         """
         self._loop = loop
         self._step = step
+        self._collectives = collectives
         self._opens_rounds = opens_rounds
         self.has_hooks = has_hooks
         self._shows_gradients = shows_gradients
@@ -113,7 +114,10 @@ class RoundHooks:
         """Yield `END_OF_ROUND` for each round but the last, in a replay."""
         loop = self._loop
         for number in range(self._last_round):
-            with loop.status.computing(), loop.opening((number + 1) * self._size):  # the journal has nothing of these
+            with (
+                loop.status.computing(),
+                self._collectives.opening((number + 1) * self._size),
+            ):  # the journal has nothing of these
                 yield from [END_OF_ROUND] * (1 + self._opens_rounds)
 
     def _own_number_in(self, round_number: int) -> int:
@@ -136,7 +140,7 @@ class RoundHooks:
             if self.has_hooks:
                 loop.seed_generators(self._step.number, self._step.passes, timeline.round, AFTER_BATCHES)
                 before = loop.script.snapshot()
-            with loop.opening(number), loop.collectives.between_rounds(number), self._showing_gradients():
+            with self._collectives.opening(number), self._collectives.between_rounds(number), self._showing_gradients():
                 yield END_OF_ROUND
             if self.has_hooks:
                 loop.buffers.adopt_changes()
@@ -149,7 +153,7 @@ class RoundHooks:
         """Yield a marker for the hooks at an accumulation substep's start, if this worker has no batch in it."""
         if not self._is_round_open:
             self._is_round_open = True
-            with self._loop.opening(self._own_number_in(self._timeline.round)):
+            with self._collectives.opening(self._own_number_in(self._timeline.round)):
                 yield END_OF_ROUND
 
     @contextmanager
@@ -163,7 +167,7 @@ class RoundHooks:
             yield
             return
         number = self._own_number_in(self._timeline.round)
-        with self._outside_of_batch(number) if has_hooks else nullcontext(), loop.collectives.between_rounds(number):
+        with self._outside_of_batch(number) if has_hooks else nullcontext(), self._collectives.between_rounds(number):
             yield
         if self._timeline.round == self._last_round:
             self._gradients.clear()
@@ -180,7 +184,7 @@ class RoundHooks:
         shown_round = min(open_batch // self._size, timeline.round)
         timeline.leave_round(shown_round)
         generators = (*GLOBAL_GENERATORS, *loop.generators.keys, *loop.generators.of_attributes)
-        with restoring(generators), loop.script.lasting(), loop.opening(number), self._showing_gradients():
+        with restoring(generators), loop.script.lasting(), self._collectives.opening(number), self._showing_gradients():
             loop.seed_generators(self._step.number, self._step.passes, timeline.round, BEFORE_BATCHES)
             before = loop.script.snapshot() if self._last_round else None  # one round has no late batch
             yield

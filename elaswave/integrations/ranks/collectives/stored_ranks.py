@@ -8,16 +8,13 @@ shrink. A rank that is stored outside of the model has the same effect, and is n
 
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.ranks.mapping import RankMap
 from elaswave.launch.worker.status import this_worker
 from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.loop.steps.assignment import BatchAssignment
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.ranks.ranks import Ranks
 
 STORED_RANK = (
     "holds each worker's rank, and batches gather from all ranks. If the loss uses it, a worker that computes another "
@@ -62,7 +59,7 @@ class StoredRanks:
             if type(value) is int and value == rank
         ]
 
-    def review(self, reports: Sequence[Sequence[str] | None], ranks: "Ranks") -> None:
+    def review(self, reports: Sequence[Sequence[str] | None], ranks: RankMap) -> None:
         """Keep the job from shrinking if a model's attribute holds the rank on every worker.
 
         Raises NotElastic if workers compute other ranks' batches already, or if a framework's loop can still fall back.

@@ -7,14 +7,12 @@ A model-parallel group counts as one rank here, and each of its workers gives th
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.errors import PeerLost
-from elaswave.launch.worker.status import this_worker
-from elaswave.script.assigned import assigned
-from elaswave.script.loop.collectives.passes import (
+from elaswave.integrations.ranks.collectives.passes import (
     CERTAIN,
     Call,
     Combine,
@@ -24,11 +22,12 @@ from elaswave.script.loop.collectives.passes import (
     SpeculativeBatch,
     after_pass,
 )
-from elaswave.script.loop.collectives.stored_ranks import StoredRanks
+from elaswave.integrations.ranks.collectives.stored_ranks import StoredRanks
+from elaswave.integrations.ranks.mapping import RankMap
+from elaswave.launch.worker.status import this_worker
+from elaswave.script.assigned import assigned
+from elaswave.script.loop.core import LoopCore
 from elaswave.state import states
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 
 class RoundPosition(NamedTuple):
@@ -74,13 +73,14 @@ class BatchCollectives:
         has_guessed: a batch of the present pass has got a guess.
     """
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: LoopCore, ranks: RankMap) -> None:
         """Prepare to serve the collectives that a script calls inside a batch, even with fewer workers than ranks.
 
         A worker then computes several ranks' batches in turn. It guesses the values that aren't computed yet, and the
         step is computed again if a guess was wrong.
         """
         self._loop = loop
+        self._ranks = ranks
         self.round_size = 0
         self.has_called = False
         self.has_guessed = False
@@ -113,6 +113,11 @@ class BatchCollectives:
         It is `round_size` if the script's own code calls collectives in batches, and otherwise 1.
         """
         return self.round_size if self._are_of_script else 1
+
+    def opening(self, number: int) -> AbstractContextManager[None]:
+        """Return the loop's context for the work on a batch, which has called no collective yet."""
+        self.has_called = False
+        return self._loop.opening(number)
 
     @contextmanager
     def computing(self, number: int, *, is_own: bool) -> Iterator[None]:
@@ -151,11 +156,7 @@ class BatchCollectives:
             return
         self._batch.has_begun = True
         may_guess = self._are_of_script or not self._has_passed
-        if (
-            may_guess
-            and self._pauses_before_work is None
-            and not (self._loop.ranks.are_real and self._loop.ranks.whole)
-        ):
+        if may_guess and self._pauses_before_work is None and not (self._ranks.are_real and self._ranks.whole):
             self._loop.script.snapshot_before_pass()
         self._pauses_before_work = self._num_pauses
 
@@ -270,7 +271,7 @@ class BatchCollectives:
 
         They are logged like a collective's result, for a replacement that joins later in the step.
         """
-        while self._loop.ranks.are_several and not self._known(COUNTS).num_certain:
+        while self._ranks.are_several and not self._known(COUNTS).num_certain:
             if (values := self._exchange("counts", own_counts)) is not None:
                 self._knowledge[COUNTS] = KnownResults().with_result(Result("counts", values))
         known = self._known(COUNTS)
@@ -304,10 +305,10 @@ class BatchCollectives:
         assignment = loop.assignment
         if batch.has_begun and not batch.is_own:
             return False
-        if loop.ranks.are_several and loop.ranks.whole:
+        if self._ranks.are_several and self._ranks.whole:
             return batch.has_begun or not loop.script.will_put_back
-        has_all = len(loop.workers.ids) == size * assignment.partners and not loop.ranks.is_pass_void
-        if not (loop.ranks.are_several or (has_all and self._failed_at != loop.workers.agreements)):
+        has_all = len(loop.workers.ids) == size * assignment.partners and not self._ranks.is_pass_void
+        if not (self._ranks.are_several or (has_all and self._failed_at != loop.workers.agreements)):
             return False
         if batch.is_between_rounds:
             return True
@@ -318,7 +319,7 @@ class BatchCollectives:
             return True
         has_worked_in_round = self._pauses_before_work == self._num_pauses
         is_shown = not loop.script.will_put_back if loop.script.is_batchwise else not has_worked_in_round
-        return is_shown and not (self._is_repeated or loop.ranks.whole)
+        return is_shown and not (self._is_repeated or self._ranks.whole)
 
     def _exchange(self, name: str, value: Any) -> list[Any] | None:
         """All-gather a collective's values from all ranks, and return them; None if a rank has failed.
@@ -326,14 +327,14 @@ class BatchCollectives:
         No barrier confirms this: a rank that is interrupted, or joins later, gets the result from another one.
         """
         loop = self._loop
-        if loop.ranks.missing:
-            loop.ranks.wait()
+        if self._ranks.missing:
+            self._ranks.wait()
             return None
         try:
             with loop.replay.unrecorded():
-                pairs = loop.ranks.gather_by_rank(f"calls {name}", loop.assignment.turn, value)
+                pairs = self._ranks.gather_by_rank(f"calls {name}", loop.assignment.turn, value)
         except PeerLost:
-            if loop.ranks.are_several:
+            if self._ranks.are_several:
                 loop.workers.recover()
             else:
                 self._failed_at = loop.workers.agreements  # the job recovers after the batch
@@ -361,7 +362,7 @@ class BatchCollectives:
         if not any(reports):
             return None
         sizes, of_script, guessed, stored_ranks, _ = zip(*filter(None, reports), strict=True)
-        self._stored_ranks.review(stored_ranks, self._loop.ranks)
+        self._stored_ranks.review(stored_ranks, self._ranks)
         script_saw_guesses = any(of_script) and any(guessed) and not self._are_of_script
         self._learn(max(sizes), any(of_script))
         knowledge = self._gather_round_results() if any(guessed) else {}
@@ -416,7 +417,7 @@ class BatchCollectives:
             self._learn(size, are_of_script)
             self._has_guessed_wrong |= has_guessed_wrong
         self._failed_at = self._loop.workers.agreements
-        if not self._loop.ranks.are_several:
+        if not self._ranks.are_several:
             self._doubt_results()
 
     def log(self) -> list[Any]:

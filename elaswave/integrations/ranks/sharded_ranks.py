@@ -1,4 +1,4 @@
-"""The ranks of a framework's script with a sharded model keep their variables, as `Ranks` do with an unsharded one.
+"""The ranks of a framework's script with a sharded model keep their variables, as they do with an unsharded one.
 
 No replacement can compute alone there. So the safe point always lies between two steps: a failure undoes the step, the
 survivors wait before it, and once all ranks are back, each worker takes the variables of the rank that it is now.
@@ -20,27 +20,21 @@ variables that have changed since the loop, and a message names those that have 
 """
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import worker_log
-from elaswave.core.member import Member
+from elaswave.integrations.ranks.mapping import RankMap
+from elaswave.integrations.ranks.missing_rank import Remedy, choose_remedy
+from elaswave.integrations.ranks.neighbour_notes import Row
+from elaswave.integrations.ranks.rank_snapshots import Meeting, RankSnapshots
 from elaswave.launch.worker.arrival import launched_workers
-from elaswave.script.loop.membership.workers import ActiveWorkers
-from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
-from elaswave.script.loop.ranks.neighbour_notes import Row
-from elaswave.script.loop.ranks.rank_snapshots import Meeting
-from elaswave.script.loop.status import LoopStatus
-from elaswave.script.replay.replay import Replay
+from elaswave.script.loop.core import LoopCore
+from elaswave.script.loop.ranks import RanksOfShards
+from elaswave.script.loop.steps.step_state import StepState
+from elaswave.script.variables.capture.records import Capture, as_bytes, values_of
 from elaswave.script.variables.changes import format_paths
-from elaswave.script.variables.own_values import Capture, as_bytes, values_of
-from elaswave.script.variables.script import Script
 from elaswave.state import states
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.engine import LoopEngine
-    from elaswave.script.loop.ranks.ranks import Ranks
-    from elaswave.script.loop.steps.step import Step
 
 LACKS = "the new rank {ranks} goes on without the failed worker's own {paths}; see docs/replacements.md"
 UNREPEATABLE = "a worker has failed in step {step} of a sharded model, which the script can't repeat, as {why}"
@@ -70,43 +64,31 @@ class Interruption(NamedTuple):
     why_unrepeatable: str
 
 
-class ShardedRanks:
+class ShardedRanks(RanksOfShards):
     """Keeps each rank's variables with the snapshot of a sharded model's step, and restores them after a failure.
 
     Attributes:
         had_all: the present or last step has had a worker for each rank.
         feeding_ids: ids of the iterators through which the script's loop gets its batches.
-        interruption: the last step that a failure has hit, with the reason, if the script can't repeat it.
-        is_script_ahead: the script is beyond the safe point from which the job's last checkpoint is to go on.
     """
 
-    def __init__(
-        self,
-        member: Member,
-        engine: "LoopEngine",
-        script: Script,
-        replay: Replay,
-        workers: ActiveWorkers,
-        status: LoopStatus,
-        ranks: "Ranks",
-    ) -> None:
+    def __init__(self, loop: LoopCore, ranks: RankMap, snapshots: RankSnapshots) -> None:
         """Prepare to snapshot each rank's Python variables between a sharded model's steps, for use after a failure."""
-        self._member = member
-        self._engine = engine
-        self._script = script
-        self._replay = replay
-        self._workers = workers
-        self._status = status
+        self._member = loop.member
+        self._engine = loop.engine
+        self._script = loop.script
+        self._replay = loop.replay
+        self._workers = loop.workers
+        self._status = loop.status
         self._ranks = ranks
+        self._snapshots = snapshots
         self.had_all = False
         self.feeding_ids: Collection[int] = ()
-        self.interruption: Interruption | None = None
-        self.is_script_ahead = False
         self._has_ranks = False  # the present or last loop is a framework's, or over a prepared loader
         self._point: LastSafePoint | None = None
         self._boundary: StepBoundary | None = None  # where the job was at `_point`
         self._arriving: StepBoundary | None = None  # where the next safe point lies, provided that its step counts
-        self._behind_step: tuple[Step, Capture] | None = None
+        self._behind_step: tuple[StepState | None, Capture] | None = None
         self._awaited_after = -1  # the step after which the job waits for missing ranks; -1 if none
 
     def begin_loop(self, *, has_ranks: bool) -> None:
@@ -119,13 +101,11 @@ class ShardedRanks:
 
     @property
     def size(self) -> int:
-        """The script's world size, until its next loop; 0 for any other kind of loop."""
         size = self._status.kind.world_size if self._has_ranks else 0
         return size if not self._engine.computes_alone and size > 1 and self._replay.is_recorded else 0
 
     @property
     def are_complete(self) -> bool:
-        """Whether this is a sharded loop with exactly one worker for each rank."""
         return 0 < self.size == len(self._workers.ids)
 
     @property
@@ -139,16 +119,16 @@ class ShardedRanks:
 
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
 
-    def capture_behind(self, step: "Step") -> None:
+    def capture_behind_step(self) -> None:
         """Snapshot the script's variables after a step's code, if all ranks are there and it is still in its loop."""
         status = self._status
         # A recomputed step leaves the variables of its first run, which are the safe point already.
         is_safe_point = self.are_complete and not (status.is_behind_loop or status.is_recomputing)
-        self._behind_step = (step, self._ranks.snapshots.capture()) if is_safe_point else None
+        self._behind_step = (status.present_step, self._snapshots.capture()) if is_safe_point else None
 
     @property
     def _capture(self) -> Capture | None:
-        """The variables that `capture_behind` has captured, if they belong to the present step; otherwise None."""
+        """The variables that `capture_behind_step` has captured, if they belong to the present step."""
         step, capture = self._behind_step or (None, None)
         return capture if step is self._status.present_step else None
 
@@ -156,13 +136,13 @@ class ShardedRanks:
         return [] if self._capture is None else [*self._capture.pending_reads()]
 
     def offer(self) -> Row | None:
-        """Return this rank's variable snapshot from `capture_behind`, encoded for an all-gather; None if there is none.
+        """Return this rank's snapshot from `capture_behind_step`, encoded for an all-gather; None if there is none.
 
         Call this when the pending reads are finished.
         """
         capture = self._capture
         self._behind_step = None
-        return None if capture is None else self._ranks.snapshots.offer(Meeting.BETWEEN_STEPS, capture)
+        return None if capture is None else self._snapshots.offer(Meeting.BETWEEN_STEPS, capture)
 
     def receive(self, rows: Sequence[Any]) -> None:
         """Receive the neighbours' variable snapshots, if every rank has offered one. Collective; raises PeerLost.
@@ -170,7 +150,7 @@ class ShardedRanks:
         They aren't committed yet, as a step counts only when all ranks have reached a later collective.
         """
         if None not in rows:
-            self._ranks.snapshots.receive(rows)
+            self._snapshots.receive(rows)
             self._arriving = self._here
 
     def _commit_or_drop_received(self) -> None:
@@ -181,12 +161,12 @@ class ShardedRanks:
         arriving = self._arriving
         self._arriving = None
         if arriving is not None and arriving.step == self._member.step:
-            self._ranks.snapshots.commit()
+            self._snapshots.commit()
             self._note_point(arriving)
 
     def _note_point(self, boundary: StepBoundary) -> None:
         """Record where the ranks have last left their variables (the safe point), and this worker's rank there."""
-        point = self._ranks.snapshots.point
+        point = self._snapshots.point
         assert point is not None
         self._point = LastSafePoint(point.serial, boundary.step, boundary.worker_ids.index(self._workers.own_id))
         self._boundary = boundary
@@ -202,7 +182,7 @@ class ShardedRanks:
             return None
         self._commit_or_drop_received()
         is_due = self.are_complete and self._boundary != self._here
-        row = self._ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
+        row = self._snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
         return [row, self._point and [*self._point], self._member.has_committed_step, self.are_awaited]
 
     def review(self, reports: Sequence[Any]) -> None:
@@ -225,7 +205,7 @@ class ShardedRanks:
             return
         if rows.count(None) == len(rows):
             return
-        snapshots = self._ranks.snapshots
+        snapshots = self._snapshots
         changed_ranks = [rank for rank, point in enumerate(points) if point is None or point.rank != rank]
         has_awaited_start = newest is None and any(awaited)
         if has_awaited_start:
@@ -245,7 +225,7 @@ class ShardedRanks:
         What the survivors have changed since is left out, as the failed rank would have changed it, too. `is_witness`:
         this worker has the newest snapshot.
         """
-        snapshots = self._ranks.snapshots
+        snapshots = self._snapshots
         own_row = None
         if is_witness and self._point is not None:
             known = snapshots.known_values(self._point.rank, ranks)
@@ -272,7 +252,7 @@ class ShardedRanks:
             return
         self._commit_or_drop_received()
         if self.are_complete and not (is_past_loop and self._has_point_of_last_step):
-            self._ranks.snapshots.collect_through_group()
+            self._snapshots.collect_through_group()
         else:
             self._collect_safe_point()
 
@@ -284,11 +264,11 @@ class ShardedRanks:
         if self.size:
             self._commit_or_drop_received()
             self._collect_safe_point()
-            self.is_script_ahead = bool(self._ranks.snapshots.for_checkpoint)
+            self.is_script_ahead = bool(self._snapshots.for_checkpoint)
 
     def _collect_safe_point(self) -> None:
         """Gather the ranks' variables as they were left after the last step, for the next checkpoint. Collective."""
-        snapshots = self._ranks.snapshots
+        snapshots = self._snapshots
         point = self._point if self._has_point_of_last_step else None
         known = {} if point is None else snapshots.known_values(point.rank, range(self.size))
         rows = states.all_gather(self._workers.group, known)
@@ -296,12 +276,12 @@ class ShardedRanks:
 
     # -- the script can't go on where it is --------------------------------------------------------------------
 
-    def note_interruption(self, step: "Step", *, was_left: bool) -> bool:
+    def note_interruption(self, step: int, *, was_left: bool) -> bool:
         """Return whether the script can repeat a step whose code has run, but which a failure may roll back.
 
         If it can't, the reason is recorded in `interruption`.
         """
-        if not self.size or self._boundary != self._here._replace(step=step.number - 1):
+        if not self.size or self._boundary != self._here._replace(step=step - 1):
             return True
         undo = self._script.undo_of_step
         moved = undo.moved_iterators() if undo else {}
@@ -313,7 +293,7 @@ class ShardedRanks:
             why = "it has left its loop"
         elif paths:
             why = f"it has advanced the iterator {format_paths(paths)}"
-        self.interruption = Interruption(step.number, why) if why else None
+        self.interruption = Interruption(step, why) if why else None
         return not why
 
     def review_interruptions(self, reports: Sequence[Any]) -> None:

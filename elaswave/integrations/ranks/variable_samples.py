@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from elaswave.errors import ProtocolError
-from elaswave.script.variables.own_values import RankValues
+from elaswave.script.variables.capture.records import RankValues
 
 
 class VariableSamples:

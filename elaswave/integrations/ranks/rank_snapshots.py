@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils._pytree import tree_leaves
@@ -25,23 +25,17 @@ from elaswave.base.clock import Deadline
 from elaswave.base.device_copies import PendingRead, finish_reads
 from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
-from elaswave.core.member import Member
 from elaswave.core.waiting import POLL_S
-from elaswave.script.kept import KeptObjects
-from elaswave.script.loop.collectives.passes import copy_of
-from elaswave.script.loop.membership.workers import ActiveWorkers
-from elaswave.script.loop.ranks.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
-from elaswave.script.loop.ranks.schedules import Schedules
-from elaswave.script.loop.ranks.variable_samples import VariableSamples
-from elaswave.script.loop.status import LoopStatus
-from elaswave.script.replay.replay import Replay
+from elaswave.integrations.ranks.collectives.passes import copy_of
+from elaswave.integrations.ranks.mapping import RankMap
+from elaswave.integrations.ranks.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
+from elaswave.integrations.ranks.schedules import Schedules
+from elaswave.integrations.ranks.variable_samples import VariableSamples
+from elaswave.script.loop.core import LoopCore
+from elaswave.script.variables.capture.records import Capture, RankValues, as_bytes, as_tensor, values_of
 from elaswave.script.variables.changes import format_paths
-from elaswave.script.variables.own_values import Capture, RankValues, as_bytes, as_tensor, values_of
-from elaswave.script.variables.script import Script
+from elaswave.script.variables.own_values import OwnValues
 from elaswave.state import states
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.ranks.ranks import Ranks
 
 RESULTS_BYTES_MAX = 256 << 20
 DELETED_PATHS_MAX = 1 << 16  # that are remembered as differing, as a script may fill an emptied list again
@@ -101,34 +95,26 @@ class RankSnapshots:
         results: the results of the collectives outside of batches since then; None if they were too large to be kept.
         norms: the norms that the framework's clipping has returned since then, each with its call site.
         differing: paths in which this rank and a neighbour have ever differed, except for long deleted ones.
+        wants_copies: a rank computes values of its own before the update, so `StepCopies` are made also if large.
         held: the neighbours' variables at the safe point, by rank.
         for_checkpoint: each rank's encoded variables: what the next checkpoint stores, or what the loaded one had.
     """
 
     schedules: Schedules
 
-    def __init__(
-        self,
-        member: Member,
-        kept: KeptObjects,
-        script: Script,
-        replay: Replay,
-        workers: ActiveWorkers,
-        status: LoopStatus,
-        ranks: "Ranks",
-    ) -> None:
+    def __init__(self, loop: LoopCore, ranks: RankMap, own_values: OwnValues) -> None:
         """Set up snapshots of each rank's Python variables on its neighbours, for a failed rank's replacement.
 
         The replacement goes on from the newest snapshot (the safe point), with the logged results of later collectives.
         """
-        self._member = member
-        self._kept = kept
-        self._script = script
-        self._replay = replay
-        self._workers = workers
-        self._status = status
+        self._member = loop.member
+        self._kept = loop.kept
+        self._script = loop.script
+        self._replay = loop.replay
+        self._workers = loop.workers
+        self._status = loop.status
         self._ranks = ranks
-        self._own = script.own_values
+        self._own = own_values
         self.point: SafePoint | None = None
         self.results: list[Any] | None = []
         self._results_bytes = 0
@@ -136,6 +122,7 @@ class RankSnapshots:
         self.differing = set[str]()
         self._deleted_paths = OrderedDict[str, None]()  # among the differing ones, the oldest first
         self.for_checkpoint: dict[int, torch.Tensor] = {}
+        self.wants_copies = False
         self.held: dict[int, RankValues] = {}
         self._pending: PendingSnapshot | None = None
         self._members: list[int] = []  # the membership epoch and the number of workers, with which serials begin
@@ -304,7 +291,7 @@ class RankSnapshots:
         """
         if self._before_update is None:
             self._before_update = self.capture()
-            self._ranks.step_copies.are_wanted |= not self.differing.isdisjoint(self._before_update.paths)
+            self.wants_copies |= not self.differing.isdisjoint(self._before_update.paths)
             self.sample_at("the update")
 
     def sample_at(self, place: str) -> None:

@@ -2,7 +2,7 @@
 
 That is so with a prepared loader; in a framework's loop, each batch enters the exact sum by itself. The
 scales often don't fit in step 1, or when a gradient has grown more than 32 times. For that case, a rank keeps its
-gradients until the step's batches are done, and can sum them again; see `PassState`.
+gradients until the step's batches are done, and can sum them again; see `HeldGradients`.
 
 ## Limits (frameworks): Large gradients
 
@@ -15,14 +15,16 @@ model's loop of Accelerate or Fabric falls back if it can't shrink, or if it adv
 `training.numerics=fast` has no scales, and so no limit.
 """
 
+import math
 from collections.abc import Collection, Sequence
 
 import torch
 from torch import nn
 
 from elaswave.script.kept import clear_gradients
-
-RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
+from elaswave.script.loop.core import LoopCore
+from elaswave.script.loop.gradients.sums import RETAINED_MAX
+from elaswave.state.numerics.sums import Sums
 
 
 class RankGradients:
@@ -78,3 +80,54 @@ class RankGradients:
             parameter = self._parameters[index]
             earlier = self._sums.pop(index)
             parameter.grad = earlier if parameter.grad is None else earlier + parameter.grad
+
+
+class HeldGradients:
+    """The gradients that a worker holds during a pass, outside of the sums.
+
+    Attributes:
+        of_rank: the float sum over the batches of the present rank.
+        are_retained: the gradients that enter the sums are kept, so that other scales need no further computation.
+    """
+
+    def __init__(self, loop: LoopCore, num_batches: int) -> None:
+        """Begin without gradients, for a step of so many batches."""
+        self._loop = loop
+        self._num_batches = num_batches
+        self.of_rank = RankGradients(())
+        self.are_retained = False
+        self._retained = list[tuple[float, list[torch.Tensor | None]]]()  # each weight, and its gradients
+
+    def _may_retain(self, sums: Sums) -> bool:
+        """Return whether to keep the float gradients, so that they can be summed again with other fixed-point scales.
+
+        Sharded sums keep their own. A rank that accumulates in `.grad` (`ranks.whole`) has one set of gradients, but a
+        rank in a framework's loop has one for each of its batches.
+        """
+        ranks = self._loop.ranks
+        if not ranks.are_real or ranks.whole:
+            return ranks.are_real
+        num_elements = math.ceil(self._num_batches / ranks.size) * sum(weight.numel() for weight in sums.parameters)
+        return self._loop.member.is_exact and num_elements <= RETAINED_MAX
+
+    def add_to_sums(self, sums: Sums, weight: float, *, is_last: bool) -> None:
+        """Accumulate `.grad` into the fixed-point sums, and perhaps retain it in case the sums need other scales."""
+        self.of_rank = RankGradients(sums.parameters)
+        if self.are_retained:
+            self._retained.append((weight, [parameter.grad for parameter in sums.parameters]))
+        sums.accumulate(weight, is_last=is_last, may_overwrite=not self.are_retained)
+
+    def sum_again(self, sums: Sums) -> None:
+        """Reset the gradient sums and add the retained gradients again, after the fixed-point scales have changed."""
+        sums.begin(self._num_batches)
+        for number, (weight, gradients) in enumerate(self._retained, 1):
+            sums.prepare_batch()
+            for parameter, gradient in zip(sums.parameters, gradients, strict=True):
+                parameter.grad = gradient
+            sums.accumulate(weight, is_last=number == len(self._retained), may_overwrite=False)
+
+    def release(self, sums: Sums) -> None:
+        """Free the gradients that are held outside of the sums."""
+        self.of_rank = RankGradients(sums.parameters)
+        self._retained = []
+        self.are_retained = self._may_retain(sums)

@@ -1,0 +1,36 @@
+"""What the parts of a loop know of its present step."""
+
+from abc import abstractmethod
+from typing import Any
+
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.loop.steps.shared_batches import SharedBatches
+from elaswave.state.numerics.sums import Sums
+
+
+class StepState(SharedBatches):
+    """A step's place in the training, and how far it has come. `Step` describes the attributes, and computes it."""
+
+    number: int
+    epoch: int
+    batches: range
+    ends_epoch: bool
+    passes = 0
+    whole = False
+    has_finite_gradients = True
+    _began_s: float
+    _pauses = False  # a framework calls hooks between its batches
+    _counts_first = False  # the workers exchange a count of each batch before they compute any
+
+    @property
+    def _next_batch(self) -> BatchPosition:
+        """The position of the batch that follows this step's last one."""
+        return self.epoch, self.batches.stop
+
+    def _stand_in(self, first_batch: Any) -> Any:
+        """Return the batch that the script gets in a replay of this step, given the first one of the loop."""
+        return first_batch
+
+    @abstractmethod
+    def _begin_pass_anew(self, sums: Sums) -> None:
+        """Discard the gradients and results of the step's batches so far, so that all are computed again."""
