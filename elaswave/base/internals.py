@@ -113,6 +113,7 @@ PIPELINE_INTERNALS = Patch(
         "torch.nn:Module._is_full_backward_hook",
         "torch:{Tensor._make_wrapper_subclass, _foreach_mul_, _foreach_zero_, ops.aten.mul_.Tensor._schema}",
         "torch.nn.modules.batchnorm:_BatchNorm",
+        "torch.nn.modules.loss:_Loss",
         "torch.nn.utils.parametrizations:_SpectralNorm",
         "torch.autograd.graph:_engine_run_backward",
         "torch._subclasses:FakeTensorMode",

@@ -58,7 +58,13 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     else:
         client, communicator = membership.client, membership.communicator
     this_worker.begin_training()
-    return Member(config, client, communicator, recorder or Recorder(), probe, membership)
+    try:
+        return Member(config, client, communicator, recorder or Recorder(), probe, membership)
+    except BaseException:
+        if isinstance(client, SoloClient):  # the script may go on, and needs its signals back
+            communicator.close()
+            client.close()
+        raise
 
 
 _client_with_rank: NodeClient | None = None  # of a spare that has a local rank, and has not joined yet

@@ -142,7 +142,7 @@ def elasticity_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: 
     values.update(_elasticity_in(environ))
     for key, value in conf.items():
         if key in Elasticity.model_fields:
-            values[key] = value
+            values |= apply_overrides({}, [f"--elasticity.{key}={value}"])["elasticity"]
         elif key not in TORCH_CONF_KEYS:
             known_keys = ", ".join(sorted(Elasticity.model_fields))
             raise ConfigError(f"--rdzv-conf {key}", value, f"unknown key; use one of {known_keys}")

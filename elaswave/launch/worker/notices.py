@@ -34,6 +34,8 @@ TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all wor
 ONE_NOTICE_S = 2.0  # a signal within this time of the first is a repetition of it, unless a person has pressed Ctrl-C
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 
+_release_latest: Callable[[], None] | None = None  # see `leave_at_notice`
+
 
 class Notice:
     """The first signal that has asked this process to end."""
@@ -101,12 +103,16 @@ def _write_to_terminal(file: io.FileIO, data: bytes) -> int:
 def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
     """Call `leave` at the first SIGTERM, SIGINT or SIGUSR1, so that the worker can finish its step before it ends.
 
-    Signals that the script handles itself are left alone. Returns a function that restores the old handlers.
+    Signals that the script handles itself are left alone. Returns a function that restores the old handlers. That of an
+    earlier call is called here, as a job that an error has left open would otherwise take this one's signals.
     """
+    global _release_latest
     replaced_handlers = dict[int, Any]()
     if threading.current_thread() is not threading.main_thread():
         return replaced_handlers.clear  # a no-op: only the main thread can set signal handlers
 
+    if _release_latest is not None:
+        _release_latest()
     outlast_terminal()
     notice = Notice()
 
@@ -122,13 +128,18 @@ def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
             raise KeyboardInterrupt
 
     def release() -> None:
-        stop_recording()
-        while replaced_handlers:
-            signal.signal(*replaced_handlers.popitem())
+        global _release_latest
+        if _release_latest is release:
+            _release_latest = None
+            stop_recording()
+            for number, handler in replaced_handlers.items():
+                if signal.getsignal(number) is on_signal:
+                    signal.signal(number, handler)
 
     for number in NOTICE_SIGNALS:
         if (handler := signal.getsignal(number)) in _DEFAULT_HANDLERS:
             signal.signal(number, on_signal)
             replaced_handlers[number] = handler
     stop_recording = child_signals.record_signals(replaced_handlers)
+    _release_latest = release
     return release

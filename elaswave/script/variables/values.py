@@ -270,12 +270,12 @@ def _data_of(thing: Any, kept: Collection[int], depth: int = 16) -> Any:
     The value must hold nothing but numbers, texts and plain tensors, and not itself. Only its containers are copied: a
     thread of the script may put something else into them before they are sent.
     """
+    if is_immutable(thing):  # even if it is kept: the script shares objects such as None with the job
+        return thing
     if id(thing) in kept:
         return UNSENDABLE
     if issubclass(type(thing), ARRAYS):
         return thing if is_plain(thing.detach() if isinstance(thing, torch.Tensor) else thing) else UNSENDABLE
-    if is_immutable(thing):
-        return thing
     entries = objects.entries_of(thing)
     if entries is None or depth == 0 or (isinstance(entries, dict) and not all(map(is_immutable, entries))):
         return UNSENDABLE

@@ -83,7 +83,7 @@ def test_json(capsys: pytest.CaptureFixture[str]):
         ("--model-parameters 2B --expert-parameters 1B --ep 4 --expert-count 6", "must divide --expert-count"),
         ("my.toml --tp 2", "go with --model-parameters"),
         ("--model-parameters 0", "--model-parameters: '0' is not a number above 0"),
-        ("--model-parameters 1B --devices 0", "--workers = 0: give at least 1"),
+        ("--model-parameters 1B --devices 0", "--devices = 0: give at least 1"),
     ],
 )
 def test_a_mistake_is_one_line(capsys: pytest.CaptureFixture[str], words: str, said: str):

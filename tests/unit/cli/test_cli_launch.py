@@ -2,7 +2,9 @@
 
 import json
 import os
+import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +14,7 @@ from elaswave.config import load
 from elaswave.run.event_fields import Checkpoint
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder
+from elaswave.run.run_folder import SPACE_BYTES
 
 
 @pytest.fixture
@@ -21,8 +24,9 @@ def config_file(tmp_path: Path) -> Path:
     return path
 
 
-def test_checkpoints_need_space(config_file: Path, capsys: pytest.CaptureFixture[str], torchrun):
-    words = ["launch", str(config_file), "--workers", "2", f"--model.width={2**24}", "--checkpoint.every_steps"]
+def test_checkpoints_need_space(config_file: Path, capsys: pytest.CaptureFixture[str], torchrun, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=SPACE_BYTES))
+    words = ["launch", str(config_file), "--workers", "2", "--checkpoint.every_steps"]
     assert main([*words, "0"]) == 0
     assert main([*words, "10"]) == 1
     assert "MiB are free" in capsys.readouterr().err

@@ -65,6 +65,12 @@ def test_every_setting_can_stand_before_the_script(started):
     assert all(key.split(".")[1] in getattr(config, key.split(".")[0]).model_fields_set for key in values)
 
 
+@pytest.mark.parametrize("text", ["total,best", '["total", "best"]'])
+def test_a_list_of_the_agents_settings_reaches_the_workers(started, text):
+    job = started("run", "--elasticity.may_lose", text, "my train.py")
+    assert with_launcher_settings(Config(), job.environment).elasticity.may_lose == ("total", "best")
+
+
 def test_the_command_that_resumes_starts_the_same_job_without_its_faults(started, tmp_path):
     (tmp_path / "kill.toml").write_text('[[fault]]\nwhat = "kill"\nranks = [1]\nstep = 3\n')
     options = ["--workers=3", "--faults", "kill.toml", "--run.name", "a b", "--training.numerics", "fast"]

@@ -1,5 +1,6 @@
 """What a stopped job advises leads to what it has saved itself, and never to nothing or to another run's state."""
 
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,6 +23,7 @@ NAME = "20260102-000000-a"
 @pytest.fixture(autouse=True)
 def started_by_torchrun(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv(COMMAND_VARIABLE, Command(program=["torchrun"], rest=["a.py"]).as_variable()[COMMAND_VARIABLE])
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", __file__, raising=False)  # a worker of xdist has no script
 
 
 def resuming(checkpoint: Path | str) -> str:

@@ -29,7 +29,7 @@ class Patience:
         self.since_best = 0
 
 
-def script(folder: Path, *words: str, patience: int = 99, fails_in: int = 0, more=lambda job, held: None):
+def script(folder: Path, *words: str, patience: int = 99, fails_in: int = 0, more=lambda job, held: None, **sinks):
     """Returns the steps whose bodies have run in this process, the last step, and the script's variables."""
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(2, 1))
@@ -39,7 +39,7 @@ def script(folder: Path, *words: str, patience: int = 99, fails_in: int = 0, mor
     stopper, total, before, of_main, held = Patience(), torch.zeros(()), [], [], {"iterator": itertools.count()}
     folder.mkdir(exist_ok=True)
     (ran := folder / "ran.txt").write_text("")
-    with ew.join(ew.load_config(None, settings)) as job:
+    with ew.join(ew.load_config(None, settings), **sinks) as job:
         model = job.pipeline(net, data, loss=nn.MSELoss())
         optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
         for count, attempt in enumerate(job.attempts(), 100):
@@ -175,3 +175,44 @@ def test_all_restart_only_for_code_that_no_worker_can_repeat():
     assert "in step 4" in why_restart([left], left, 3, 4)
     assert "after the loop" in why_restart([left], left._replace(has_passed_main=True), 4, 4)
     assert "cut" in why_restart([left._replace(has_left_cut=True)], Progress(), 3, 4)
+
+
+class Records(logging.Handler):
+    """A handler of Python's logging that keeps what it gets."""
+
+    def __init__(self):
+        super().__init__()
+        self.records = []
+
+    def emit(self, record):
+        self.records.append(record)
+
+
+class History:
+    """A logger and a callback that keep what they get."""
+
+    def __init__(self, record=dict):
+        self.record, self.rows = record, []
+
+    def log(self, values, step=None):
+        self.rows.append(self.record(step=step, values=values, note=None))
+
+    def on_step_committed(self, event):
+        self.rows.append(event)
+
+    on_recovery = on_checkpoint = on_step_committed
+
+
+def test_records_that_logging_collects_are_not_refused_and_a_resumed_run_has_the_plain_ones(tmp_path):
+    def logged_steps(*words):
+        logger, callback, handler = History(), History(), Records()
+
+        def more(job, held):
+            held["latest"] = None
+            handler.handle(logging.makeLogRecord({"msg": "step %d", "args": (job.step,)}))
+
+        assert script(tmp_path, *words, more=more, loggers=[logger], callbacks=[callback])[1] == 8
+        return {row["step"] for row in logger.rows}
+
+    assert logged_steps() == {*range(1, 9)}
+    assert logged_steps("--checkpoint.resume=auto") == {*range(1, 9)}

@@ -6,6 +6,7 @@ import signal
 from contextlib import nullcontext
 
 import pytest
+from support.signals import signal_this_process
 
 from elaswave.base.device import CPU
 from elaswave.config import from_mapping
@@ -128,7 +129,7 @@ def test_only_missing_and_stopped_parts_are_measured_and_a_failure_ends_no_other
 
 
 def test_a_stopped_run_leaves_its_page(folder, monkeypatch):
-    monkeypatch.setattr(paper, "measure", lambda part, folder: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(paper, "measure", lambda part, folder: signal_this_process(signal.SIGTERM))
     assert run(["paper", "--folder", str(folder)]) == 128 + signal.SIGTERM
     assert "2.00x" in (folder / "paper.html").read_text()
 
@@ -142,7 +143,7 @@ def test_another_file_is_refused(tmp_path, text):
 
 @pytest.mark.parametrize("name", BENCHES)
 def test_every_bench_first_says_how_long_it_takes(name, monkeypatch, capsys):
-    monkeypatch.setattr(f"elaswave.lab.bench.{name}.run", lambda arguments: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(f"elaswave.lab.bench.{name}.run", lambda arguments: signal_this_process(signal.SIGINT))
     run([name])
     assert "this takes about" in capsys.readouterr().err.splitlines()[0]
 

@@ -2,13 +2,13 @@
 
 import io
 import json
-import os
 import signal
 import sys
 from collections.abc import Callable
 from types import ModuleType, SimpleNamespace
 
 import pytest
+from support.signals import signal_this_process
 
 from elaswave.lab.bench.harness.result import EVERY_S, LINES, PROGRESS, Progress, Result, complete_repetitions, spread
 from elaswave.lab.bench.scaling import control_costs
@@ -43,8 +43,7 @@ def install(monkeypatch: pytest.MonkeyPatch, number: signal.Signals, so_far: Cal
     def measure(_: object) -> Result:
         PROGRESS.partial_result = so_far
         PROGRESS.report("repetition 2 of 3")
-        os.kill(os.getpid(), number)
-        signal.pause()
+        signal_this_process(number)
         raise AssertionError("went on")
 
     module = ModuleType("elaswave.lab.bench.planner")
@@ -72,8 +71,7 @@ def test_a_stopped_bench_prints_what_it_has(
 def test_growth_prints_the_sizes_that_it_has_measured_in_its_first_repetition(monkeypatch, capsys):
     def measure(ranks):
         if ranks > 64:
-            os.kill(os.getpid(), signal.SIGTERM)
-            signal.pause()
+            signal_this_process(signal.SIGTERM)
         figures = {"cpu_s": 0.5, "expelled": 0, "elected": 0}
         return {control_costs.contender_name(case, ranks): figures for case in control_costs.Case}
 

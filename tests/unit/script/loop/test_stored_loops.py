@@ -13,12 +13,15 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.signals import signal_this_process
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.cli.main import main
+from elaswave.config import from_mapping
 from elaswave.errors import ConfigError, NumericsError
+from elaswave.job import connect_job
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.variables import objects
 from elaswave.state import states
@@ -49,7 +52,7 @@ def train(*words: str, rate: float = 0.1, samples: int = 8, stop_at: int = 0, be
             optimizer.step()
             done.append(step.number)
             if step.number == stop_at:
-                signal.raise_signal(signal.SIGTERM)
+                signal_this_process(signal.SIGTERM)
     return done
 
 
@@ -254,7 +257,7 @@ def test_an_early_end_saves_the_last_step_without_an_interval(error, tmp_path: P
                 if ends_early and error is not None and step.number == 4:
                     raise error
                 if ends_early and error is None and step.number == 3:
-                    signal.raise_signal(signal.SIGTERM)
+                    signal_this_process(signal.SIGTERM)
                 for x in step:
                     model(x).square().mean().backward()
                 optimizer.step()
@@ -275,3 +278,20 @@ def test_a_process_without_a_launcher_saves_at_a_stop(tmp_path: Path, monkeypatc
         train(*without_interval, stop_at=3)
     (run,) = tmp_path.iterdir()
     assert train(*without_interval, f"--checkpoint.resume={run}") == [4, 5, 6]
+
+
+def test_a_job_that_was_left_open_does_not_take_the_signals_of_the_next(tmp_path: Path):
+    before = signal.getsignal(signal.SIGTERM)
+    left_open = ew.join()
+    with pytest.raises(SystemExit):
+        train(f"--checkpoint.folder={tmp_path}", stop_at=3)
+    assert (tmp_path / "step-00000003").exists()
+    assert signal.getsignal(signal.SIGTERM) is before
+    left_open.member.close()
+
+
+def test_a_job_that_is_refused_at_once_gives_the_signals_back():
+    before = signal.getsignal(signal.SIGTERM)
+    with pytest.raises(ConfigError, match=r"elasticity\.collectives"):
+        connect_job(from_mapping({"elasticity": {"collectives": "nccl"}, "training": {"device": "cpu"}}))
+    assert signal.getsignal(signal.SIGTERM) is before

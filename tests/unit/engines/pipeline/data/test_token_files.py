@@ -74,7 +74,7 @@ def test_two_byte_ids_need_no_setting(tmp_path, vocabulary):
     [
         (b'{"text": "a line"}\r\n' * 9, "looks like text"),
         ("words\n".encode("utf-16") * 9, "looks like text"),
-        (gzip.compress(b"a" * 99), "is compressed by gzip"),
+        pytest.param(gzip.compress(b"a" * 99), "is compressed by gzip", id="gzip"),
         (b"PAR1" + bytes(range(99)), "is a table of Parquet"),
     ],
 )
