@@ -75,7 +75,7 @@ def add_degrees(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(f"--{name}", type=int, default=1, metavar="N", help=about)
 
 
-def degrees_of(arguments: argparse.Namespace, workers: int) -> dict[str, int]:
+def degrees_of(arguments: argparse.Namespace, workers: int, option: str) -> dict[str, int]:
     """Return the degrees of tensor, context and expert parallelism, by the names of their options.
 
     Raises ConfigError unless `workers` workers form whole model-parallel groups.
@@ -85,7 +85,7 @@ def degrees_of(arguments: argparse.Namespace, workers: int) -> dict[str, int]:
         if degree < 1:
             raise ConfigError(f"--{name}", degree, "give at least 1")
     if workers % (group_size := Grid.of_one_group(*degrees.values()).mp_size):
-        raise ConfigError("--workers", workers, f"give a multiple of {group_size}, the size of a model-parallel group")
+        raise ConfigError(option, workers, f"give a multiple of {group_size}, the size of a model-parallel group")
     return degrees
 
 
@@ -100,7 +100,7 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         copies=config.snapshot.copies,
         is_exact=config.training.numerics is Numerics.EXACT,
         is_compact=config.training.numerics is Numerics.COMPACT,
-        **degrees_of(arguments, workers),
+        **degrees_of(arguments, workers, "--devices"),
         **assumed,
     )
     if job.expert_parameters > job.model_parameters:

@@ -256,7 +256,7 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
         copies=arguments.copies,
         stages=arguments.stages,
         **counts,
-        **degrees_of(arguments, arguments.workers),
+        **degrees_of(arguments, arguments.workers, "--workers"),
     )
     _check_layout(setup)
     return setup if setup.stages == 1 else _checked_pipeline(setup)

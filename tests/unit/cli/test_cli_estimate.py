@@ -77,7 +77,7 @@ def test_json(capsys: pytest.CaptureFixture[str]):
         ("my.toml --json", "give either a CONFIG or --model-parameters, which also takes --json"),
         ("--model-parameters seven", "--model-parameters: 'seven' is not a number above 0, such as 1e9, 7B or 350M"),
         ("--model-parameters 1B --expert-parameters 2B", "must be part of the model's"),
-        ("--model-parameters 1B --tp 3", "--workers = 8: give a multiple of 3"),
+        ("--model-parameters 1B --tp 3", "--devices = 8: give a multiple of 3"),
         ("--model-parameters 1B --cp 0", "--cp = 0: give at least 1"),
         ("--model-parameters 1B --ep 2", "needs --expert-parameters"),
         ("--model-parameters 2B --expert-parameters 1B --ep 4 --expert-count 6", "must divide --expert-count"),
