@@ -74,6 +74,16 @@ def exchange(group: Group, row: Any, topic: str = "", **summaries: Summary) -> R
     return Reports(rows, {name: summary.decode(values[name]) for name, summary in summaries.items()})
 
 
+def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
+    """All-gather equally many signed 64-bit values from every member, in order of member."""
+    return gather_json(group, [*map(int, row)])
+
+
+def gather_json(group: Group, value: Any) -> list[Any]:
+    """All-gather a JSON value of any size from every member, in order of member."""
+    return exchange(group, value).rows
+
+
 def _exchange_directly(group: Group, own_message: bytes, topic: str, summaries: Mapping[str, Summary]) -> Reports:
     """All-gather JSON rows and reduce the `summaries` in a tiny group, where each member merges all messages.
 

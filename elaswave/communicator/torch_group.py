@@ -97,6 +97,20 @@ def resolve(kind: Collectives, device: torch.device) -> Collectives:
     return Collectives.LINKS if _problem(Collectives.NCCL, device) else Collectives.NCCL
 
 
+def forming_order(everyone: Group, groups: Sequence[Group]) -> list[Group]:
+    """Return the distinct groups of several members, in the order in which all initialize their process groups.
+
+    The groups along one axis of the device mesh are adjacent in it, so that they can be initialized at the same time.
+    """
+    ranks = {member: rank for rank, member in enumerate(everyone.members)}
+
+    def place(group: Group) -> tuple[int, int, tuple[str, ...]]:
+        # The groups of one axis have the same size, and the same stride between their ranks.
+        return group.size, ranks[group.members[1]] - ranks[group.members[0]], group.members
+
+    return sorted({group.members: group for group in groups if group.size > 1}.values(), key=place)
+
+
 def why_slow(device: torch.device) -> str:
     """Return a warning if `auto` means the built-in transport although the device is an NVIDIA GPU; else empty."""
     if device.type != "cuda" or not _problem(Collectives.NCCL, device):

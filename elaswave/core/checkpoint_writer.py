@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_json
 from elaswave.core.checkpoint_outcomes import CheckpointOutcomes, PartReport, PartState, SaveReport, decide
-from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ElasWaveError, Fenced, PeerLost
 from elaswave.run.event_fields import UNSAVED, Checkpoint
 from elaswave.run.events import Recorder

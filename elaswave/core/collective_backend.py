@@ -36,24 +36,22 @@ from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import LEFT_BEHIND_S
 from elaswave.communicator.nccl_faults import NcclFaults
-from elaswave.communicator.torch_group import FORM_TIMEOUT_S, FORMING_MAX, TorchGroup, check, resolve, why_slow
+from elaswave.communicator.reports import gather_json, gather_rows
+from elaswave.communicator.torch_group import (
+    FORM_TIMEOUT_S,
+    FORMING_MAX,
+    TorchGroup,
+    check,
+    forming_order,
+    resolve,
+    why_slow,
+)
 from elaswave.config import Collectives
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.run.event_fields import GROUP_FAILED, CommitFields
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import NCCL_FAULTS_FOLDER
 from elaswave.run.telling import tell_warning
-
-
-def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
-    """All-gather equally many signed 64-bit values from every member, in order of member."""
-    return gather_json(group, [*map(int, row)])
-
-
-def gather_json(group: Group, value: Any) -> list[Any]:
-    """All-gather a JSON value of any size from every member, in order of member."""
-    return reports.exchange(group, value).rows
-
 
 Result = TypeVar("Result")
 Carrying = Group | TorchGroup | DeviceGroup
@@ -84,20 +82,6 @@ def _is_device_failure(error: Exception) -> bool:
 
 def _name_of(members: Sequence[str]) -> str:
     return hashlib.blake2b(",".join(members).encode(), digest_size=8).hexdigest()
-
-
-def forming_order(everyone: Group, groups: Sequence[Group]) -> list[Group]:
-    """Return the distinct groups of several members, in the order in which all initialize their process groups.
-
-    The groups along one axis of the device mesh are adjacent in it, so that they can be initialized at the same time.
-    """
-    ranks = {member: rank for rank, member in enumerate(everyone.members)}
-
-    def place(group: Group) -> tuple[int, int, tuple[str, ...]]:
-        # The groups of one axis have the same size, and the same stride between their ranks.
-        return group.size, ranks[group.members[1]] - ranks[group.members[0]], group.members
-
-    return sorted({group.members: group for group in groups if group.size > 1}.values(), key=place)
 
 
 class CollectiveBackend:

@@ -26,8 +26,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.grouping import grouped
 from elaswave.base.log import worker_log
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_json
 from elaswave.core.checkpoints import Checkpoints
-from elaswave.core.collective_backend import gather_json
 from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import sandbox_hooks

@@ -12,8 +12,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.profiler import profiled
 from elaswave.base.topology import View, all_on_one_machine, lost_between
 from elaswave.communicator.channel import GroupSpec
+from elaswave.communicator.reports import gather_rows
 from elaswave.core.choice import Choice
-from elaswave.core.collective_backend import gather_rows
 from elaswave.core.joining import patience_for_others_s
 from elaswave.core.main_role import MainReport
 from elaswave.core.member import Member

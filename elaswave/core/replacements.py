@@ -8,9 +8,9 @@ from statistics import median
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.formatting import counted, numbered
 from elaswave.base.topology import View, absent_from, lost_between
+from elaswave.communicator.reports import gather_rows
 from elaswave.core.choice import Choice, RecoveryEstimates, decide
 from elaswave.core.client import Client
-from elaswave.core.collective_backend import gather_rows
 from elaswave.core.member_core import MemberCore
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import Fenced

@@ -19,8 +19,8 @@ from elaswave.base.files import write_file
 from elaswave.base.topology import View
 from elaswave.communicator.group import Group
 from elaswave.communicator.nccl_faults import NcclFaults
+from elaswave.communicator.reports import gather_json
 from elaswave.core.checkpoints import Checkpoints
-from elaswave.core.collective_backend import gather_json
 from elaswave.core.member_core import MemberCore
 from elaswave.core.waiting import poll_views, wait_alone
 from elaswave.errors import LaunchError, Unrecoverable

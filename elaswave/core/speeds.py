@@ -7,10 +7,10 @@ recovery compares the members' cost models before it uses a plan made from them.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
+from elaswave.communicator.reports import gather_json
 from elaswave.config import Config
 from elaswave.control.protocol.codec import from_json, to_json, validator_of
 from elaswave.core.choice import Choice, RecoveryEstimates, decide
-from elaswave.core.collective_backend import gather_json
 from elaswave.core.cost_model import AgreedCosts, CostReport, SlownessRules, add_reports, slowdowns
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile

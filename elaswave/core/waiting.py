@@ -10,7 +10,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.formatting import duration
 from elaswave.base.topology import View
 from elaswave.communicator.group import Group
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.core.member_core import MemberCore
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.run.event_fields import Waiting

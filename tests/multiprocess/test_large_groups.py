@@ -10,7 +10,7 @@ import torch
 from support.ranks import Rank, start
 
 from elaswave.communicator import mesh, tree
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.errors import LaunchError
 from elaswave.integrations.sharding import to_main
 from elaswave.state import states

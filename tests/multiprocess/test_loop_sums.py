@@ -11,8 +11,9 @@ from torch import nn
 
 from elaswave.base.device import CPU
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_json
 from elaswave.config import Collectives, Numerics
-from elaswave.core.collective_backend import CollectiveBackend, gather_json
+from elaswave.core.collective_backend import CollectiveBackend
 from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.errors import PeerLost
 from elaswave.run.events import Recorder

@@ -12,7 +12,7 @@ from support.rules import decaying
 
 from elaswave.base.ranges import CHUNK
 from elaswave.communicator.group import Group
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.errors import PeerLost
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero.interleaved_layout import Layout, cut, route

@@ -10,9 +10,10 @@ from support.ranks import Rank, start
 
 from elaswave.base.device import CPU
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_rows
 from elaswave.communicator.torch_group import FORMING_MAX
 from elaswave.config import Collectives
-from elaswave.core.collective_backend import CollectiveBackend, Via, gather_rows
+from elaswave.core.collective_backend import CollectiveBackend, Via
 from elaswave.errors import PeerLost
 from elaswave.run.events import Recorder
 

@@ -7,8 +7,8 @@ import numpy as np
 
 from elaswave.base.ranges import Range, intersect
 from elaswave.base.tensor_blocks import Scalars
+from elaswave.communicator.reports import gather_rows
 from elaswave.config import Config, Numerics
-from elaswave.core.collective_backend import gather_rows
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.open_step import OpenStep

@@ -14,7 +14,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.core.collective_backend import gather_rows
+from elaswave.communicator.reports import gather_rows
 from elaswave.engines.sharded.fsdp.units import trained_params
 from elaswave.engines.sharded.master_weights import Bucket, Master, all_gather_into
 from elaswave.engines.sharded.training import ShardedTraining

@@ -16,8 +16,8 @@ from elaswave.base.splitmix import signed, unsigned
 from elaswave.base.tensor_blocks import ShardSlot, TensorBlock
 from elaswave.base.topology import View, failure_domains
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_json, gather_rows
 from elaswave.config import ZeroLayout
-from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.core.engine import StepResult
 from elaswave.errors import ConfigError, CorruptState, Unrecoverable
 from elaswave.integrations.deepspeed.engine import EngineProxy

@@ -39,6 +39,7 @@ def test_the_groups_of_a_grid_form_axis_by_axis_in_whatever_order_members_name_t
     begin.READY = collective_backend.TorchGroup.READY
     for name, value in {
         "gather_json": gather,
+        "gather_rows": gather,
         "TorchGroup": begin,
         "check": MagicMock(),
         "serial": lambda _: "",

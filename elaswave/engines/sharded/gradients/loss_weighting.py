@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, cast
 import torch
 
 from elaswave.base.patches import Patch
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.engines.sharded.collectives.runner import Collectives
 from elaswave.engines.sharded.core import EngineComponent, ShardedCore
 from elaswave.engines.sharded.fsdp.default_group import in_backward

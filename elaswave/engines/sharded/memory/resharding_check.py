@@ -13,7 +13,7 @@ from enum import IntEnum
 
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.engines.sharded.core import EngineComponent
 from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
 from elaswave.engines.sharded.grid import Grid

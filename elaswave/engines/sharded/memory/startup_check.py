@@ -11,9 +11,9 @@ from elaswave.base import device as devices
 from elaswave.base import limits
 from elaswave.base.log import worker_log
 from elaswave.base.topology import MACHINE_DIGITS
+from elaswave.communicator.reports import gather_json
 from elaswave.communicator.torch_group import resolve
 from elaswave.config import Collectives
-from elaswave.core.collective_backend import gather_json
 from elaswave.engines.loop.memory import STATE_BYTES_MAX, state_width
 from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
 from elaswave.engines.sharded.master_weights import Master

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, NoReturn
 
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.engines.sharded.fsdp.in_place import reset_forward_backward
 from elaswave.engines.sharded.gathered_parameters import as_shards
 from elaswave.engines.sharded.memory import startup_check

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from elaswave.communicator.reports import gather_json
 from elaswave.core.checkpoints import writers_of
-from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.fsdp.meshes import grid_of
 from elaswave.engines.sharded.memory.resharding_check import Fit, ReshardingMemoryCheck
 from elaswave.engines.sharded.snapshots.flat_shards import packed

@@ -26,7 +26,7 @@ from torch import nn
 from elaswave.base.device_copies import Read, fetch_all
 from elaswave.base.splitmix import signed
 from elaswave.communicator.group import Group
-from elaswave.core.collective_backend import gather_json, gather_rows
+from elaswave.communicator.reports import gather_json, gather_rows
 from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_of, local_shard_of, shard_rows, tensor_info_of
 from elaswave.engines.sharded.fsdp.held_tensors import storage_key_of
 from elaswave.engines.sharded.grid import Grid

@@ -18,8 +18,7 @@ import torch
 
 from elaswave.base.device_copies import finish_reads
 from elaswave.base.log import worker_log
-from elaswave.communicator.reports import read_row
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json, read_row
 from elaswave.engines.sharded.collectives.runner import Collectives
 from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.grid import Grid
