@@ -50,7 +50,9 @@ def test_a_report_from_compacted_steps_finds_the_same(folder):
     report = build_report(history)
     compacted, whole = as_json(report), as_json(build_report(read_history(folder)))
     steps = compacted["steps"]
-    assert (steps["disagreeing_steps"], steps["missing_steps"], steps["duplicate_samples"]) == ([150, 450], [950], 2)
+    assert steps["disagreeing_steps"] == [150, 450]
+    assert steps["missing_steps"] == [950]
+    assert steps["duplicate_samples"] == 2
     for values in (compacted, whole):
         for key in ("tokens_per_s", "steps_per_s", "tokens_per_s_by_epoch"):
             del values["steps"][key]
@@ -71,7 +73,8 @@ def test_a_sample_shows_the_same_state_and_recoveries_and_then_follows_the_run(f
     sampled.observe_all(event_sampling.sample_events(follower))
     whole.observe_all(Follower(folder).stream())
     assert sampled.event_counts.total() < whole.event_counts.total() / 3
-    assert (sampled.summary(), sampled.rank_states) == (whole.summary(), whole.rank_states)
+    assert sampled.summary() == whole.summary()
+    assert sampled.rank_states == whole.rank_states
     assert len(sampled.mttrs_s) == len(KILLS)
     assert sampled.mttrs_s == whole.mttrs_s
     assert sampled.goodput == pytest.approx(whole.goodput, abs=1e-3)

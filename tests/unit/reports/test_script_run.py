@@ -33,8 +33,12 @@ def test_a_restart_lasts_from_the_first_failure_to_the_next_step(failed_t, fault
     run.observe_all([resumed, step(56, 3, 41), step(101, 3, 86)])
     steps = {"step": 50, "resumed_step": 40, "lost_steps": 10, "steps_per_s_before": 1.0, "steps_per_s_after": 1.0}
     assert run.script.restarts == [Restart(cause="first", fault_t=fault_t, mttr_s=56 - fault_t, **steps)]
-    assert (run.step, run.ranks, run.mttrs_s, run.goodput) == (86, (0,), [56 - fault_t], pytest.approx(0.85))
+    assert run.step == 86
+    assert run.ranks == (0,)
+    assert run.mttrs_s == [56 - fault_t]
+    assert run.goodput == pytest.approx(0.85)
     assert "step 86 is done" in live_part(run, 101)
     assert run.status(over=True) == "lost"
     run.observe_all([stopped(102, 3), stopped(102, 3, "failed")])
-    assert (run.status(over=True), len(run.script.restarts)) == ("failed", 1)
+    assert run.status(over=True) == "failed"
+    assert len(run.script.restarts) == 1
