@@ -25,7 +25,7 @@ from elaswave.communicator.group import Group
 from elaswave.core.client import SoloClient
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
-from elaswave.engines.sharded import startup
+from elaswave.engines.sharded import startup, torch_patches
 from elaswave.engines.sharded.checkpoints import ShardSaver
 from elaswave.engines.sharded.fsdp.default_group import leave_group
 from elaswave.engines.sharded.fsdp.units import units_of
@@ -135,8 +135,9 @@ class ShardedEngine(ShardedTraining):
             new_engine.keep(thing, copies)
 
     def _remove_torch_hooks(self) -> None:
-        """Remove this engine's process group and optimizer hooks from torch, before another engine takes over."""
+        """Remove this engine's process group, hooks and saves from torch, before another engine takes over."""
         leave_group()
+        torch_patches.restore_gathers()
         self.registered.local_steps.close()
         self.unsharded_steps.close()
         self.unsharded_weights.close()
@@ -387,6 +388,7 @@ class ShardedEngine(ShardedTraining):
         self.registered.local_steps.close()
         self.unsharded_steps.close()
         self.unsharded_weights.close()
+        self.unsharded_tensors.close()
         self.loss_weighting.close()
         self.gradients.close()
         self.block_buffers.close()

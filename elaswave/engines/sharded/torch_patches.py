@@ -253,6 +253,7 @@ _full_tensor = DTensor.full_tensor
 _unsharded_state = state_dict._maybe_full_or_cpu_state_dict
 _save = state_dict_saver._save_state_dict
 _load = state_dict_loader._load_state_dict
+_async_save = _wrapped_function_cell(state_dict_saver.async_save).cell_contents
 
 
 def replace_gathers(gathers: "UnshardedTensors") -> None:
@@ -286,6 +287,15 @@ def replace_gathers(gathers: "UnshardedTensors") -> None:
     state_dict_saver._save_state_dict = save
     state_dict_loader._load_state_dict = load
     _wrapped_function_cell(state_dict_saver.async_save).cell_contents = _save_synchronously
+
+
+def restore_gathers() -> None:
+    """Undo `replace_gathers`."""
+    cast(Any, DTensor).full_tensor = _full_tensor
+    state_dict._maybe_full_or_cpu_state_dict = _unsharded_state
+    state_dict_saver._save_state_dict = _save
+    state_dict_loader._load_state_dict = _load
+    _wrapped_function_cell(state_dict_saver.async_save).cell_contents = _async_save
 
 
 def _drop_foreign_group(options: dict[str, Any]) -> None:

@@ -27,7 +27,7 @@ from elaswave.engines.sharded.collectives.runner import Collectives
 from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.fsdp.dtensors import local_of
 from elaswave.engines.sharded.registered_objects import RegisteredObjects
-from elaswave.errors import NotElastic
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.assigned import assigned
 from elaswave.state.numerics.digests import flat
 from elaswave.state.placeholders import is_sharded
@@ -54,6 +54,11 @@ class UnshardedTensors:
         self._registered = registered
         self.repeats = self.writes = False
         self.receivers = set[str]()
+        self._has_ended_early = False
+
+    def close(self) -> None:
+        member = self._engine.member
+        self._has_ended_early = not (member.has_finished or member.has_left or member.stays_in_job)
 
     @property
     def has_others(self) -> bool:
@@ -168,7 +173,10 @@ class UnshardedTensors:
                 self.writes = False
 
         self._collectives.check_not_ended("dcp.save")
-        return write() if engine.member.has_finished else self._run_with_retries(attempt)
+        if self._has_ended_early and engine.grid.size > 1:
+            why = "needs the other workers, but an error has ended the job: use the checkpoint that the job has saved"
+            raise ConfigError("a sharded model", "dcp.save", why)
+        return write() if engine.member.has_finished or self._has_ended_early else self._run_with_retries(attempt)
 
     def _run_with_retries(self, work: Callable[[], Result]) -> Result:
         """Run `work` together with the others; outside of steps, repeat it until no worker fails in it."""

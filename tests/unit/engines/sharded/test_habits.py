@@ -5,6 +5,7 @@ from contextlib import contextmanager
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict, set_optimizer_state_dict
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.cli.main import main
+from elaswave.engines.selection import engine_of, sharded_engine
 from elaswave.engines.sharded.fsdp.unit_collectives import AllGather, ReduceScatter
 from elaswave.engines.sharded.gathered_parameters import gathered
 from elaswave.errors import ConfigError
@@ -67,6 +69,28 @@ def test_what_one_batch_can_not_do_is_refused(habit, match):
     with refused(match) as job:
         model, optimizer = make()
         train(job, model, optimizer, in_batch=lambda: habit(model))
+
+
+def test_a_save_after_an_error_has_ended_the_job_is_written(tmp_path):
+    with refused("after that loop") as job:
+        model, optimizer = make()
+        train(job, model, optimizer, in_batch=model.zero_grad)
+    dcp.save({"value": torch.ones(2)}, checkpoint_id=tmp_path)
+    dcp.load(loaded := {"value": torch.zeros(2)}, checkpoint_id=tmp_path)
+    assert loaded["value"].tolist() == [1, 1]
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_a_script_that_has_sharded_nothing_saves_as_with_torch(job, tmp_path):
+    engine_of(job.member, sharded_engine())  # as for a script that has imported `fully_shard`
+    model = nn.Linear(9, 5)
+
+    def save(step):
+        dcp.save(model.state_dict(), checkpoint_id=tmp_path, no_dist=True)
+
+    train(job, model, torch.optim.SGD(model.parameters()), in_step=save, steps=1)
+    assert loop_of(job).engine.computes_alone
+    assert (tmp_path / ".metadata").exists()
 
 
 def test_a_penalty_on_the_local_shards_is_refused():

@@ -103,6 +103,7 @@ def test_a_distributed_checkpoint_loads_as_with_torch_unless_it_is_damaged():
 @pytest.mark.parametrize("call", [MakesFolder(), OpensFile()])
 def test_stored_objects_run_no_code(call):
     dcp.save({"object": call}, checkpoint_id="saved")
+    assert Path("saved", folders.METADATA).exists()
     with pytest.raises(ConfigError, match="cannot be read"):
         load_distributed({"object": None}, "saved", no_dist=True)
     torch.save({"object": call}, "saved.pt")
