@@ -4,7 +4,7 @@ import inspect
 import json
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ from elaswave.base.config_keys import AUTO, is_off
 from elaswave.base.encoding import read_text
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
-from elaswave.config.loading import apply_overrides, from_mapping, read_toml
+from elaswave.config.loading import apply_overrides, from_mapping, read_toml, settings_in
 from elaswave.engines.deepspeed.config import ZeroConfig, read_config
 from elaswave.engines.deepspeed.library import import_deepspeed
 from elaswave.errors import ConfigError, NotElastic
@@ -224,28 +224,28 @@ def _read_for_pipeline(settings: Mapping[str, Any]) -> ZeroConfig:
         raise ConfigError("zero_optimization.stage", 3, "use 0, 1 or 2: weights are whole on every worker of a stage")
     for key in config.offloads:
         raise ConfigError(f"zero_optimization.{key}", "cpu", "has no counterpart here; remove it")
-    if config.optimizer is None:
-        raise ConfigError("optimizer", None, "name one, such as {'type': 'AdamW', 'params': {'lr': 1e-3}}")
-    if config.clip_norm is None:
-        raise ConfigError("gradient_clipping", AUTO, "only a framework fills that in; give a number")
     return config
 
 
 def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
-    """Translate a DeepSpeed config into overrides of ElasWave's config, such as `--training.clip_norm=1.0`."""
+    """Translate a DeepSpeed config into overrides of ElasWave's config, such as `--training.clip_norm=1.0`.
+
+    Without an `optimizer`, as for the Trainer, that config's own optimizer and schedule remain.
+    """
     config = _read_for_pipeline(settings)
     overrides = [
         f"--training.train_batch_size={batch.train_batch_size}",
         f"--training.micro_batch_size={batch.micro_batch_size}",
         f"--training.clip_norm={config.clip_norm}",
-        "--optimizer.decay=all",
     ]
-    if config.bf16 or look_up(settings, "bf16.enabled") == AUTO:
+    if config.bf16:
         overrides.append("--training.precision=bf16")
     for key in BLOCKS:
         if settings.get(key) is not None:
             overrides += _translate_block(key, settings[key])
-    if config.scheduler is None:
+    if config.optimizer is not None:
+        overrides.append("--optimizer.decay=all")
+    if config.optimizer is not None and config.scheduler is None:
         overrides += ["--optimizer.schedule=constant", "--optimizer.warmup_steps=0"]
     return overrides
 
@@ -319,8 +319,8 @@ def _pipeline_overrides(block: Mapping[str, Any]) -> Overrides:
 
     The planner decides how layers are divided; `partition` only asks for an even division.
     """
-    stages = block.get("stages", "auto")
-    overrides = [] if stages == "auto" else [f"--parallelism.stages={stages}"]
+    stages = block.get("stages", AUTO)
+    overrides = [] if stages == AUTO else [f"--parallelism.stages={stages}"]
     if block.get("activation_checkpoint_interval"):
         overrides.append("--training.activation_checkpointing=true")
     return overrides
@@ -361,10 +361,11 @@ def overrides_of(path: str, workers: int, config_file: str = "", given: Sequence
     """Read and validate a DeepSpeed config file, and return the overrides of ElasWave's config that it means.
 
     The job starts with `workers`, which is also its largest number of workers. Its own `config_file`, and the
-    overrides that the user has `given`, may set the number of stages.
+    overrides that the user has `given`, may set the number of stages, and say what "auto" means.
     """
-    settings = read(path)
-    replicas = max(1, workers // _stages_of(settings, config_file, given))
+    values = read_toml(Path(config_file), "config") if config_file else {}
+    settings = _without_auto(read(path), apply_overrides(values, given))
+    replicas = max(1, workers // _stages_of(settings, values, given))
     batch = batch_of(settings, replicas)
     overrides = overrides_for(settings, batch)
     validate(settings, batch, range(1, workers + 1))
@@ -375,8 +376,51 @@ def overrides_of(path: str, workers: int, config_file: str = "", given: Sequence
     return overrides
 
 
-def _stages_of(settings: Mapping[str, Any], config_file: str, given: Sequence[str]) -> int:
+AUTO_SETTINGS = {
+    "train_batch_size": ("training.train_batch_size",),
+    "train_micro_batch_size_per_gpu": ("training.micro_batch_size",),
+    "gradient_clipping": ("training.clip_norm",),
+    "optimizer.params.lr": ("optimizer.lr",),
+    "optimizer.params.betas": ("optimizer.beta1", "optimizer.beta2"),
+    "optimizer.params.eps": ("optimizer.eps",),
+    "optimizer.params.weight_decay": ("optimizer.weight_decay",),
+    "scheduler.params.warmup_max_lr": ("optimizer.lr",),
+    "scheduler.params.warmup_num_steps": ("optimizer.warmup_steps",),
+    "scheduler.params.total_num_steps": ("training.steps",),
+}
+"""By dotted key of DeepSpeed, the settings that "auto" stands for. Any other key with "auto" counts as left out."""
+
+
+def _without_auto(settings: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a DeepSpeed config in which each "auto" has its value in ElasWave's config, whose tables are `values`."""
+    sizes = [settings.get(key) for key in SIZE_KEYS]
+    # What the file's own numbers decide, the config must not contradict.
+    implied = SIZE_KEYS if sum(isinstance(size, int) for size in sizes) == len(SIZE_KEYS) - 1 else ()
+    if (rate := look_up(settings, "optimizer.params.lr")) not in (None, AUTO):
+        values = apply_overrides(values, [f"--optimizer.lr={rate}"])
+
+    def filled(block: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
+        for name, value in block.items():
+            if value != AUTO:
+                yield name, dict(filled(value, f"{prefix}{name}.")) if isinstance(value, Mapping) else value
+            elif (key := prefix + name) in AUTO_SETTINGS and key not in implied:
+                numbers = [_number_in(values, setting) for setting in AUTO_SETTINGS[key]]
+                yield name, numbers if len(numbers) > 1 else numbers[0]
+
+    return dict(filled(settings, ""))
+
+
+def _number_in(values: Mapping[str, Any], key: str) -> float:
+    """Return a setting of ElasWave's config. It is read alone, as the config is complete only with DeepSpeed's."""
+    default = look_up(settings_in({}), key)
+    value = look_up(values, key)
+    try:
+        return default if value is None else type(default)(value)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(key, value, f"use a number such as {default}") from error
+
+
+def _stages_of(settings: Mapping[str, Any], values: Mapping[str, Any], given: Sequence[str]) -> int:
     """Return the job's number of stages: that of the overrides, or else of DeepSpeed's config, or else of its own."""
-    values = read_toml(Path(config_file), "config") if config_file else {}
     values = apply_overrides(values, [*_translate_block("pipeline", settings.get("pipeline") or {}), *given])
     return from_mapping({"parallelism": values.get("parallelism", {})}).parallelism.stages

@@ -145,6 +145,50 @@ def test_a_key_that_comes_twice_is_refused(tmp_path):
         read(path)
 
 
+def config_with(settings, folder, *given):
+    """Return the config that `elaswave launch` makes of a TOML file and these settings of DeepSpeed."""
+    pytest.importorskip("deepspeed", reason="needs pip install '.[deepspeed]'")
+    (folder / "job.toml").write_text(
+        "training = {steps = 30, train_batch_size = 8, micro_batch_size = 4, clip_norm = 0.5}\n"
+        "optimizer = {beta1 = 0.8, beta2 = 0.9, eps = 1e-7, weight_decay = 0.05, warmup_steps = 7}"
+    )
+    (folder / "ds.json").write_text(json.dumps(settings))
+    return load(
+        folder / "job.toml", [*overrides_of(str(folder / "ds.json"), 2, str(folder / "job.toml"), given), *given]
+    )
+
+
+FOR_TRAINER = {
+    **dict.fromkeys((TOTAL, MICRO, STEPS, "gradient_clipping"), "auto"),
+    "fp16": {"enabled": "auto"},
+    "bf16": {"enabled": "auto"},
+    "zero_optimization": {"stage": 2, "reduce_bucket_size": "auto"},
+}
+
+
+def test_auto_has_the_value_of_the_config(tmp_path):
+    params = {"lr": 0.002, "betas": [0.8, 0.9], "eps": 1e-7, "weight_decay": 0.05}
+    rates = {"warmup_max_lr": 0.002, "warmup_num_steps": 7, "total_num_steps": 30}
+
+    def blocks(params, rates):
+        return {
+            "optimizer": {"type": "AdamW", "params": params},
+            "scheduler": {"type": "WarmupDecayLR", "params": rates},
+        }
+
+    auto = FOR_TRAINER | blocks(dict.fromkeys(params, "auto"), dict.fromkeys([*rates, "warmup_min_lr"], "auto"))
+    numbers = {TOTAL: 8, MICRO: 4, "gradient_clipping": 0.5} | blocks(params, rates)
+    assert config_with(auto, tmp_path, "--optimizer.lr=2e-3") == config_with(numbers, tmp_path)
+
+
+def test_a_file_that_leaves_all_to_the_trainer_changes_nothing(tmp_path):
+    assert config_with(FOR_TRAINER, tmp_path).model_dump() == load(tmp_path / "job.toml").model_dump()
+
+
+def test_two_sizes_of_the_file_decide_a_third_that_is_auto(tmp_path):
+    assert config_with(FOR_TRAINER | {MICRO: 3, STEPS: 5}, tmp_path).training.train_batch_size == 30
+
+
 @pytest.mark.parametrize(
     ("in_toml", "in_json", "given", "replicas"),
     [(1, "auto", (), 4), (2, "auto", (), 2), (2, 4, (), 1), (1, 4, ("--parallelism.stages", "2"), 2), (8, 8, (), 1)],
