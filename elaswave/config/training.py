@@ -3,7 +3,7 @@
 from enum import StrEnum
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
-from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import Field, JsonValue, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from elaswave.base.spelling import did_you_mean
 from elaswave.config.section import Count, Option, PositiveInt, Section, Share
@@ -29,6 +29,8 @@ class Model(Section):
     vocabulary and tokenizer follow from it."""
     revision: str = ""
     """Branch, tag or commit of a model on the Hub; empty: the newest. A training keeps its first commit."""
+    lora: dict[str, JsonValue] | None = None
+    """`transformers`: train [only adapters](pipeline.md#lora). The table has the options of PEFT's `LoraConfig`."""
     layers: Annotated[int, Field(ge=1, le=BLOCKS_MAX)] = 4
     """Number of blocks."""
     width: Size = 128
@@ -66,6 +68,10 @@ class Model(Section):
     def _check(self) -> Self:
         if self.width % self.heads:
             raise ConfigError("model.width", self.width, f"must be a multiple of model.heads = {self.heads}")
+        if self.lora is not None and self.name != "transformers":
+            raise ConfigError("model.lora", self.lora, "needs model.name = 'transformers'; or set model.adapter_rank")
+        if self.adapter_rank and self.name == "transformers":
+            raise ConfigError("model.adapter_rank", self.adapter_rank, "for `transformers`, set model.lora.r instead")
         if self.adapter_rank and not self.base:
             raise ConfigError("model.base", "", "adapters need a file of weights; see `elaswave export`")
         if self.adapter_hold and not self.adapter_rank:

@@ -85,6 +85,41 @@ def test_modules_of_a_script_stay_its_own():
     assert all(map(torch.equal, trained("cpu"), trained("pretend")))
 
 
+class Router(nn.Module):
+    """Gives a sample only the score of the expert that it chooses."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("bias", 4 + torch.arange(4) / 512)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        assert self.bias.dtype is torch.float32
+        scores = x.sigmoid() / 64 + self.bias
+        return x * (scores == scores.amax(-1, keepdim=True))
+
+
+def test_experts_biases_in_bf16_have_the_bits_of_the_cpu():
+    """The bias of a linear layer is rounded, as its product needs that."""
+
+    def trained(device: str) -> list[torch.Tensor]:
+        torch.manual_seed(0)
+        net = nn.Sequential(nn.Linear(8, 4), Router(), nn.Linear(4, 4))
+        for router in net[1:]:
+            ew.balance_experts(router, "bias", chosen=lambda output: output.abs().argmax(-1))
+        x = torch.randn(64, 8)
+        settings = ["--training.steps=3", "--training.precision=bf16", f"--training.device={device}"]
+        with ew.join(ew.load_config(None, [*settings, "--run.progress=false"])) as job:
+            model = job.pipeline(net, TensorDataset(x, (x[:, 0] > 0).long()), loss=nn.CrossEntropyLoss())
+            optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
+            for attempt in job.attempts():
+                with attempt:
+                    model.forward_backward(attempt.micro_batches)
+                    optimizer.step()
+        return [parameter.detach() for parameter in net.parameters()]
+
+    assert all(map(torch.equal, trained("cpu"), trained("pretend")))
+
+
 @pytest.mark.parametrize(("copies", "bytes_out", "bytes_in"), [(0, 12, 0), (1, 12 + 16, 16)])
 def test_a_step_copies_the_new_state_out_and_only_snapshots_in(copies: int, bytes_out: int, bytes_in: int):
     """A snapshot and its gradient pass through the device."""

@@ -23,7 +23,7 @@ BEFORE = {"configs/train/lora.toml": "configs/train/importance.toml"}
 """Documents that say that they use what another one makes."""
 ELSEWHERE = ("bench", "inject", "serve", "top")
 """What takes long, or needs a job beside it; tests of their own run these."""
-DOWNLOADS = ("configs/train/smollm2.toml", "configs/train/chat.toml")
+DOWNLOADS = ("configs/train/smollm2.toml", "configs/train/chat.toml", "configs/train/chat_lora.toml")
 OWN_SCRIPT = "train.py"  # the reader's, unless the document has it
 SHORTER = {"simulate": ("--days", "0.5"), "doctor": ("--burn-in", "1")}
 """What a command is given besides, so that it takes seconds in place of minutes."""

@@ -114,7 +114,10 @@ class LoadedLM(CutLM):
     def description(self) -> dict[str, Any]:
         """Return what `elaswave export` needs to build the model again, as JSON values."""
         model = self._model
-        is_tied = model.get_output_embeddings().weight is model.get_input_embeddings().weight
+        # PEFT's wrappers compute a `weight` of their own.
+        is_tied = not {*model.get_output_embeddings().parameters()}.isdisjoint(
+            model.get_input_embeddings().parameters()
+        )
         description = {
             "source": model.name_or_path,
             "config": model.config.to_dict() | ({} if is_tied else {"tie_word_embeddings": False}),

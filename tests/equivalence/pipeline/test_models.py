@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.huggingface import save_config
+from support.scripts.pretrained_script import make_model
 from support.training import ROOT, MiniJob, Starter, digests, fault, history_of
 
 from elaswave.state.checkpoint import folders
@@ -28,7 +29,7 @@ SAME_BITS = {
 def with_transformers() -> Iterator[Starter]:
     """Without it, each worker would import transformers by itself."""
     pytest.importorskip("peft", reason="needs pip install '.[hf]' peft")
-    kinds = ("gpt2", "phi", "deepseek_v3", "qwen3_moe", "llama")
+    kinds = ("gpt2", "phi", "deepseek_v3", "qwen3_moe", "llama", "mixtral")
     with closing(Starter("peft", *(f"transformers.models.{kind}.modeling_{kind}" for kind in kinds))) as starter:
         yield starter
 
@@ -66,6 +67,24 @@ def test_a_dropout_that_is_called_twice(with_transformers: Starter, folder: Path
     resumed = (*words, f"--checkpoint.resume={start}", "--training.activation_checkpointing=true")
     later = {step: digest for step, digest in of_two_masks.items() if step > 1}
     check(with_transformers, folder / "new", resumed, later)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "option"),
+    [("llama", "lora_dropout=0.1"), ("mixtral", "modules_to_save=['norm']")],
+    ids=["dense", "experts"],
+)
+def test_lora_of_a_config_is_resumed_in_stages(
+    with_transformers: Starter, folder: Path, tmp_path: Path, kind: str, option: str
+) -> None:
+    make_model(kind).save_pretrained(tmp_path / "model")
+    words = ("--model.name=transformers", f"--model.path={tmp_path / 'model'}", "--checkpoint.every_steps=1")
+    words += ("--model.lora.target_modules=all-linear", f"--model.lora.{option}")
+    first = history_of(with_transformers, folder / "first", workers=1, overrides=(*words, "--checkpoint.keep=9"))
+    later = {step: digest for step, digest in digests(first).items() if step > 1}
+    start = folder / "first" / folders.SUBFOLDER / "step-00000001"
+    check(with_transformers, folder / "new", (*words, f"--checkpoint.resume={start}"), later)
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ KINDS = {
     "qwen3": HEADS,
     "qwen3_moe": HEADS | EXPERTS | {"num_experts": 4, "mlp_only_layers": [0]}
     | {"output_router_logits": True, "router_aux_loss_coef": 0.5},
+    "mixtral": HEADS | {"num_local_experts": 4, "output_router_logits": True},
     "gemma": HEADS,
     "gemma2": HEADS | {"sliding_window": 4, "final_logit_softcapping": 0.3},
     "gemma3_text": HEADS | {"sliding_window": 4, "layer_types": ["sliding_attention", "full_attention"] * 2},

@@ -3,7 +3,8 @@
 Weights are cast to `training.precision`, also frozen ones that have become buffers. Other buffers keep float32 wherever
 the layer allows it: in bfloat16, a rotary frequency would be off by radians at position 4,096. A table that is added to
 the activations, however, would make them float32, and the next product fail. Nothing tells these apart but a trial.
-A layer that needs a rounded buffer, and whose result depends on that rounding, is refused.
+A layer that needs a rounded buffer, and whose result depends on that rounding, is refused. Weights with the mark
+`FLOAT32`, such as experts' biases, count as such buffers.
 """
 
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -12,7 +13,7 @@ import torch
 from torch import nn
 
 from elaswave.base.grouping import grouped
-from elaswave.engines.pipeline.models.transformer import FROZEN
+from elaswave.engines.pipeline.models.transformer import FLOAT32, FROZEN
 from elaswave.errors import ConfigError
 
 AMPLIFICATION_MAX = 8  # how many times a buffer's rounding error a layer's output may be off
@@ -80,8 +81,9 @@ def _check_rounding(name: str, tables: Sequence[torch.Tensor], outputs: Callable
 
 
 def _tables_of(layer: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield a layer's real buffers that are no frozen weights, each with its name in its module."""
+    """Yield a layer's real buffers but for frozen weights, and its `FLOAT32` weights, with their names in modules."""
     for part in layer.modules():
+        yield from ((name, getattr(part, name)) for name in sorted(vars(part).get(FLOAT32, ())))
         for name, buffer in part.named_buffers(recurse=False):
             if buffer.is_floating_point() and name not in vars(part).get(FROZEN, ()):
                 yield name, buffer

@@ -3,7 +3,7 @@
 The bias is a frozen parameter, so snapshots, checkpoints and digests cover it like any weight. The tokens that each
 expert got are counted with the gradients of a micro-batch, and summed as integers in the vote of the step.
 
-Padding counts as load. With bf16 the bias is updated in float32, and rounded for the forward pass.
+Padding counts as load. The bias stays in float32 with any `training.precision`.
 """
 
 import math
@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from elaswave.engines.pipeline.models.transformer import FLOAT32
 from elaswave.errors import ConfigError
 
 Loads = dict[torch.Tensor, torch.Tensor]
@@ -52,6 +53,7 @@ def balance_experts(router: nn.Module, bias: str, chosen: Callable[[Any], torch.
         raise ConfigError("bias", bias, "is balanced already; call balance_experts once for each router")
     delattr(router, bias)
     router.register_parameter(bias, nn.Parameter(values.detach(), requires_grad=False))
+    vars(router).setdefault(FLOAT32, set()).add(bias)
     router.register_forward_hook(_CountChoices(bias, chosen, rate))
 
 

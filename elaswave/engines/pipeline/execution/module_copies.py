@@ -20,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 
 from elaswave.base.tensor_blocks import ALIGNMENT
 from elaswave.engines.pipeline.models.cutting import ModuleLayer
+from elaswave.engines.pipeline.models.transformer import FROZEN, marked
 from elaswave.errors import ConfigError
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import digest_of_all
@@ -326,7 +327,9 @@ class ChangeWatch:
         self._small = _pack_together(small)
         self._small_at_start = self._small.clone()
         self._large = [(buffer.tensor, buffer.path) for buffer in self._buffers if buffer.tensor.nbytes > SMALL_BYTES]
-        self._buffer_versions = [buffer.tensor._version for buffer in self._buffers]
+        # Only the bytes of a frozen weight count: PEFT parametrizes it in each forward, which raises its version.
+        frozen = marked(module, FROZEN)
+        self._buffer_versions = [None if buffer.path in frozen else buffer.tensor._version for buffer in self._buffers]
         self._large_before: list[torch.Tensor] = []
         self._parameter_versions: list[int] = []
 
@@ -340,7 +343,10 @@ class ChangeWatch:
     def end(self) -> None:
         """Raise ConfigError if the forward pass since `begin` is found to have changed a buffer or a parameter."""
         for buffer, version in zip(self._buffers, self._buffer_versions, strict=True):
-            if buffer.owner_buffers.get(buffer.key) is not buffer.tensor or buffer.tensor._version != version:
+            if buffer.owner_buffers.get(buffer.key) is not buffer.tensor or version not in (
+                None,
+                buffer.tensor._version,
+            ):
                 raise self._change_error(f"buffer {buffer.path}")
         compares_small = self._checks_fully() or self._small.is_cpu  # on a device, a comparison would block the host
         if self._buffers and compares_small and not torch.equal(self._small, self._small_at_start):

@@ -9,7 +9,8 @@ In most models that is the first or second one, so a layer costs the same at any
 
 import contextlib
 import copy
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
@@ -25,7 +26,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.formatting import counted
 from elaswave.config import Parallelism
 from elaswave.engines.pipeline.models import plain_batches
-from elaswave.engines.pipeline.models.transformer import keep_attributes
+from elaswave.engines.pipeline.models.transformer import FLOAT32, keep_attributes
 from elaswave.errors import ConfigError
 
 IGNORED_LABEL = -100
@@ -237,6 +238,7 @@ class ModuleLayer(nn.Module):
         self._modules = owner._modules
         vars(self)["own_block"] = owner if name in (parts.blocks or (parts.trunk,)) else None  # no submodule either
         self._has_all_blocks = self._is_trunk and not parts.blocks
+        _keep_vectors_in_float32(self, name, shell._keep_in_fp32_modules_strict)
         inside = set(self.modules())
         self.around = [part for part in shell.modules() if part not in inside and not isinstance(part, PassThrough)]
 
@@ -296,6 +298,14 @@ class ModuleLayer(nn.Module):
         with shell.base_model.register_forward_hook(add_router_logits):
             output = shell(**received.keywords(), labels=labels, use_cache=False)
         return output.logits, output.loss.reshape(1)
+
+
+def _keep_vectors_in_float32(layer: nn.Module, name: str, patterns: Collection[str]) -> None:
+    """Mark those of a layer's vectors that transformers loads in float32 for any dtype, such as experts' biases."""
+    for path, module in layer.named_modules(prefix=name):
+        for key, parameter in module.named_parameters(recurse=False):
+            if parameter.numel() in parameter.shape and any(re.search(x, f"{path}.{key}") for x in patterns):
+                vars(module).setdefault(FLOAT32, set()).add(key)
 
 
 def _as_mapping(x: Any) -> Mapping[str, Any]:

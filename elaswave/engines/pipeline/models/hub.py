@@ -21,7 +21,7 @@ and doesn't start. A folder without such files or their index begins with random
 import contextlib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from importlib import import_module
 from pathlib import Path
@@ -37,6 +37,7 @@ CONFIG_FILE = "config.json"
 TOKENIZER_FILE = "tokenizer.json"
 TOKENIZER_FILES = ("tokenizer_config.json", TOKENIZER_FILE)
 EXPORTED_FILES = ("generation_config.json", "special_tokens_map.json", "chat_template.jinja", *TOKENIZER_FILES)
+PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json")
 WEIGHT_FILES = (
     "model.safetensors",
     "model.safetensors.index.json",
@@ -85,7 +86,7 @@ def tokenizer_of(model: Model) -> Path:
     return file
 
 
-def fetch_exported_files(model: Model) -> list[str]:
+def fetch_exported_files(model: Model, names: Sequence[str] = EXPORTED_FILES) -> list[str]:
     """Return the names of the model's small files that an export passes on, after downloading those on the Hub.
 
     A failed download is only a warning, as the trained weights are of use without them.
@@ -94,11 +95,11 @@ def fetch_exported_files(model: Model) -> list[str]:
     try:
         if is_on_hub(model):
             folder = folder_of(model)
-            for name in EXPORTED_FILES:
+            for name in names:
                 _download_if_any(model, folder.name, name)
     except ConfigError as error:
         log.warning(f"an export may lack the model's tokenizer, chat template or generation config: {error}")
-    return [name for name in EXPORTED_FILES if (folder / name).is_file()]
+    return [name for name in names if (folder / name).is_file()]
 
 
 def download_weights(model: Model) -> list[Path]:

@@ -110,6 +110,14 @@ def test_adapters_and_recomputed_activations(kind):
     assert_trains_alike(net, make_samples(8), as_one_batch, setting, collate=padded_on_the_left)
 
 
+def test_adapters_on_all_experts_and_their_routers():
+    peft = pytest.importorskip("peft")
+    config = peft.LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False)
+    net = peft.get_peft_model(make_model("mixtral"), config)
+    assert any(".experts.lora_A." in name for name, _ in net.named_parameters())
+    assert_trains_alike(net, make_samples(8), as_one_batch, collate=padded_on_the_left)
+
+
 def test_frozen_weights_are_not_in_the_state_and_absent_ones_are_refused():
     net = make_model("llama").bfloat16().requires_grad_(False)
     net.model.norm.requires_grad_(True)
@@ -191,6 +199,26 @@ def test_the_export_is_the_model_that_the_script_ends_with(kind, trained, tmp_pa
     train(net, make_samples(8), config_of("--checkpoint.every_steps=2"))
     assert not torch.allclose(net.eval()(ROWS).logits, before, atol=1e-3)
     torch.testing.assert_close(exported(tmp_path)(ROWS).logits, net(ROWS).logits)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"trainable_token_indices": [3, 4]}, {"init_lora_weights": "pissa"}, {"init_lora_weights": "pissa_niter_1"}],
+)
+def test_peft_loads_a_scripts_adapters_onto_the_original_model(options, tmp_path):
+    """Those that fit only the weights which their random start has left are merged into them."""
+    peft = pytest.importorskip("peft")
+    make_model("llama").save_pretrained(tmp_path / "base")
+    save_tokenizer(tmp_path / "base")
+    load_base = partial(transformers.AutoModelForCausalLM.from_pretrained, tmp_path / "base")
+    net = peft.get_peft_model(load_base(), peft.LoraConfig(r=2, task_type="CAUSAL_LM", **options))
+    train(net, make_samples(8), config_of("--checkpoint.every_steps=2"))
+    if options.get("init_lora_weights") == "pissa_niter_1":
+        loaded = exported(tmp_path)
+    else:
+        assert export.run([str(tmp_path), str(tmp_path / "out"), "--transformers"]) == 0
+        loaded = peft.PeftModel.from_pretrained(load_base(), tmp_path / "out")
+    torch.testing.assert_close(loaded(ROWS).logits, net.eval()(ROWS).logits)
 
 
 def test_the_model_of_a_config_is_exported_with_its_tokenizer(tmp_path):

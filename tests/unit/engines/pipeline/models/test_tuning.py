@@ -1,0 +1,207 @@
+"""A config tunes the files that people have, also with LoRA as PEFT does, and its export is what it has trained."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.huggingface import ROWS, SHAPE, save_config
+from support.lazy import Lazy, needs
+from support.scripts.pretrained_script import BIAS, KINDS, balance, make_model, make_samples
+from support.scripts.pretrained_script import train as train_script
+
+import elaswave as ew
+from elaswave.cli import export
+from elaswave.config import Config, Model
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.models import stored_weights
+from elaswave.engines.pipeline.models.build import build_model
+from elaswave.errors import ConfigError
+from elaswave.train import train
+
+transformers, peft, pytestmark = Lazy("transformers"), Lazy("peft"), needs("peft", "peft")
+TOKENS = ROWS[:1]  # the only sample
+STEPS, RATE, SEED = 2, 0.5, 3
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    """Work in a folder, which has the model in `base`, and gets the run in `run` and the export in `out`."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(tmp_path / "run"))
+    np.save("tokens.npy", TOKENS[0].numpy())
+    return tmp_path
+
+
+def model_of(lora=None):
+    return Model(name="transformers", path="base", sequence_length=TOKENS.shape[1] - 1, lora=lora)
+
+
+def tune(lora=None, **sections):
+    """Train the model in `base` with plain SGD, and return the last step's loss."""
+    shutil.rmtree("run", ignore_errors=True)
+    training = {"steps": STEPS, "train_batch_size": 1, "micro_batch_size": 1, "clip_norm": 0, "seed": SEED}
+    settings = {
+        "model": model_of(lora),
+        "data": {"source": "tokens", "path": "tokens.npy"},
+        "optimizer": {"name": "sgd", "lr": RATE, "schedule": "constant", "warmup_steps": 0},
+        "run": {"progress": False},
+    }
+    return train(Config.model_validate(settings | sections | {"training": training | sections.get("training", {})}))
+
+
+def write_export():
+    assert export.run(["run", "out", "--transformers"]) == 0
+
+
+def load(name):
+    return transformers.AutoModelForCausalLM.from_pretrained(name)
+
+
+def edit_config(folder, **entries):
+    file = folder / "base" / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | entries))
+
+
+ALL = {"target_modules": "all-linear"}
+ADAPTERS = {
+    "defaults": ("llama", {}),
+    "experts and routers": ("mixtral", ALL),
+    "experts by parameter": ("deepseek_v3", {"target_modules": ["o_proj"], "target_parameters": ["experts.down_proj"]}),
+    "shared experts": ("deepseek_v3", ALL),
+    "dora": ("llama", ALL | {"use_dora": True, "use_rslora": True, "rank_pattern": {"layers.1.mlp.up_proj": 3}}),
+    "pissa": ("llama", {"init_lora_weights": "pissa", "layers_to_transform": [1, 3]}),
+    "tied tokens": ("llama", {"trainable_token_indices": TOKENS[0, :3].tolist()}),
+    "whole modules": ("llama", {"modules_to_save": ["norm", "embed_tokens"], "ensure_weight_tying": True}),
+    "embedding and head": ("qwen3", {"target_modules": ["embed_tokens", "lm_head"]}),
+    "biases": ("gpt2", {"bias": "all", "fan_in_fan_out": True}),
+}
+
+
+@pytest.mark.filterwarnings("ignore:::peft")
+@pytest.mark.parametrize("case", ADAPTERS)
+def test_lora_trains_what_peft_trains_and_peft_loads_the_export(case):
+    kind, options = ADAPTERS[case]
+    options = {"r": 2, **options}
+    make_model(kind, output_router_logits=False).save_pretrained("base")
+    reference = peft.get_peft_model(load("base"), peft.LoraConfig(**options)).get_base_model().train()
+    trained = {name: parameter for name, parameter in reference.named_parameters() if parameter.requires_grad}
+    layers = Layers(build_model(model_of(options), SEED), seed=SEED)
+    assert layers.parameter_table.shapes() == {name: parameter.shape for name, parameter in trained.items()}
+    for parameter in layers.parameter_table.parameters:
+        if ".lora_A." in parameter.name or ".lora_embedding_B." in parameter.name:  # the others are not drawn
+            number, name = parameter.uses[0]
+            trained[parameter.name].data.copy_(layers.build(number).get_parameter(name))
+    optimizer = torch.optim.SGD(trained.values(), lr=RATE)
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        loss = reference(TOKENS, labels=TOKENS).loss
+        loss.backward()
+        optimizer.step()
+    assert tune(options) == pytest.approx(loss.item(), rel=1e-5)
+    write_export()
+    logits = peft.AutoPeftModelForCausalLM.from_pretrained("out")(ROWS).logits
+    assert not torch.allclose(logits, load("base")(ROWS).logits, atol=1e-4)
+    torch.testing.assert_close(logits, reference.eval()(ROWS).logits, rtol=1e-4, atol=1e-5)
+
+
+def test_an_adapted_layer_reads_only_its_own_weights_and_costs_what_it_did(monkeypatch):
+    make_model("llama").save_pretrained("base")
+    plain, adapted = (Layers(build_model(model_of(lora), SEED), seed=SEED) for lora in (None, {"r": 1}))
+    assert adapted.profile().costs == pytest.approx(plain.profile().costs, rel=0.05)
+    keys, read = [], stored_weights.StoredWeights._read
+    monkeypatch.setattr(stored_weights.StoredWeights, "_read", lambda self, x: keys.extend(x) or read(self, x))
+    adapted.build_for_computation(2, torch.float32)
+    assert {key[: len("model.layers.1.")] for key in keys} == {"model.layers.1."}
+
+
+@pytest.mark.filterwarnings("ignore:::peft")
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ({"lora_alfa": 4}, "did you mean lora_alpha"),
+        ({"target_modules": ["nothing"]}, "not found in the base model"),
+        ({"r": "eight"}, "PEFT refuses it"),
+        ({"layer_replication": [[0, 2], [1, 3]]}, "in a script"),
+        ({"init_lora_weights": "pissa_niter_4"}, "in a script"),
+        ({"target_modules": ["embed_tokens"], "ensure_weight_tying": True}, "stages don't share"),
+    ],
+)
+def test_options_that_would_not_train_as_in_peft_are_refused(options, told):
+    make_model("llama").save_pretrained("base")
+    with pytest.raises(ConfigError, match=told):
+        build_model(model_of(options), SEED)
+
+
+def test_lora_needs_trained_weights_of_transformers(folder):
+    save_config(folder / "base", "llama")
+    with pytest.raises(ConfigError, match="no weights to adapt"):
+        build_model(model_of({}), SEED)
+    with pytest.raises(ConfigError, match=r"model\.lora"):
+        ew.load_config(None, ["--model.lora.r=4"])
+
+
+def test_a_config_json_that_names_flash_attention_trains_and_exports(folder):
+    make_model("llama").save_pretrained("base")
+    expected = tune()
+    edit_config(folder, attn_implementation="flash_attention_2")
+    assert tune() == expected
+    write_export()
+    assert load("out")(ROWS).logits.isfinite().all()
+
+
+def test_an_export_in_float32_does_not_claim_to_be_quantized(folder):
+    save_config(folder / "base", "llama")
+    edit_config(folder, quantization_config={"quant_method": "fp8", "weight_block_size": [16, 16]})
+    tune()
+    write_export()
+    assert "quantization_config" not in json.loads((folder / "out" / "config.json").read_text())
+
+
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_an_export_keeps_the_tower_for_images_and_its_processor(is_tied, folder):
+    linear = {f"linear_{name}": 2 for name in ("key_head_dim", "value_head_dim", "num_key_heads", "num_value_heads")}
+    text = SHAPE | linear | {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"]}
+    text |= {"num_key_value_heads": 2, "tie_word_embeddings": is_tied}
+    vision = {"depth": 1, "hidden_size": 16, "intermediate_size": 16, "num_heads": 2, "out_hidden_size": 32}
+    config = transformers.Qwen3_5Config(text_config=text, vision_config=vision, tie_word_embeddings=is_tied)
+    original = transformers.Qwen3_5ForConditionalGeneration(config)
+    original.save_pretrained("base")
+    (folder / "base" / "preprocessor_config.json").write_text('{"patch_size": 16}')
+    tune()
+    write_export()
+    loaded = transformers.AutoModelForImageTextToText.from_pretrained("out")
+    torch.testing.assert_close(loaded.model.visual.state_dict(), original.model.visual.state_dict(), rtol=0, atol=0)
+    export.run(["run", "trained.safetensors"])
+    torch.testing.assert_close(dict(load("out").named_parameters()), load_file("trained.safetensors"), rtol=0, atol=0)
+    assert (folder / "out" / "preprocessor_config.json").read_text() == '{"patch_size": 16}'
+
+
+ERNIE = {"moe_num_experts": 5, "moe_k": 2, "moe_layer_start_index": 0, "moe_intermediate_size": 16}
+
+
+@pytest.mark.parametrize("how", ["config", "lora", "script", "balanced"])
+def test_experts_biases_are_not_rounded_in_bf16(how):
+    """Adding 4 to all of them changes no choice in float32, but would round their differences away."""
+
+    def losses_with(shift):
+        torch.manual_seed(0)
+        kind, sizes = ("deepseek_v3", KINDS["deepseek_v3"]) if how == "balanced" else ("ernie4_5_moe", ERNIE)
+        config = transformers.AutoConfig.for_model(kind, **SHAPE, **sizes, initializer_range=0.1)
+        net = transformers.AutoModelForCausalLM.from_config(config)
+        for name, values in net.state_dict().items():
+            if name.endswith(BIAS):
+                values.copy_(shift + torch.arange(5) / 512)
+        net.save_pretrained("base")
+        if how in ("config", "lora"):
+            return tune({"target_modules": ["o_proj"]} if how == "lora" else None, training={"precision": "bf16"})
+        net = load("base")
+        if how == "balanced":
+            balance(net)
+        shutil.rmtree("run", ignore_errors=True)
+        settings = ["--training.steps=2", "--training.precision=bf16", "--run.progress=false"]
+        return train_script(net, make_samples(16), ew.load_config(None, settings))
+
+    assert losses_with(0) == losses_with(4)
