@@ -154,7 +154,7 @@ class Data(Section):
     """`text`, `datasets`: a tokenizer.json of Hugging Face `tokenizers`, or the value of `model.path` for that model's,
     which is [usually the default](pipeline.md#a-pretrained-model-in-a-config). Without one, bytes are tokens."""
     encoding: str = ""
-    """`text`, `datasets`: encoding of files that are not UTF-8 and declare none, such as `cp1252`; UTF-16 is detected.
+    """`text`, `datasets`: encoding of files that are not Unicode, such as `cp1252`.
     `binary`: train on the raw bytes of the files; only without a tokenizer."""
     document_masking: bool = False
     """Keep the [documents](data.md#documents) in a sample from attending to each other; for `transformers`."""
