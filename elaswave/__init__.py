@@ -65,13 +65,13 @@ def __dir__() -> list[str]:
 
 
 @atexit.register
-def _exit_if_unsaved() -> None:
-    """Exit with an error if the training has finished, but its last save has failed.
+def _exit_if_failed() -> None:
+    """Exit with an error if the training has finished, but its last save has failed, or work was left out.
 
     This handler is registered at the import, so that the exit handlers of the script run first.
     """
     if (ending := sys.modules.get("elaswave.core.ending")) is not None:
-        ending.exit_if_unsaved()
+        ending.exit_if_failed()
 
 
 @atexit.register

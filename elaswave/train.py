@@ -37,12 +37,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _train(argv: Sequence[str]) -> None:
-    """Load and complete the config of the command line, warn of doubtful settings, and train."""
+    """Load and complete the config of the command line, and train."""
     from elaswave.config import load_command
     from elaswave.engines.pipeline.data.sources import warn_of_newer_files
     from elaswave.engines.pipeline.models.completion import complete
-    from elaswave.launch.worker.foreign_launcher import BACKEND_OPTION, TORCHRUN_ID, refuse_separate_copies
-    from elaswave.run.run_folder import current_run_folder
+    from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
+    from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, create, current_run_folder, parent_of_runs
 
     refuse_separate_copies()
     config = complete(load_command(argv, "elaswave.train"), current_run_folder())
@@ -51,8 +51,9 @@ def _train(argv: Sequence[str]) -> None:
     from elaswave.faults.injector import open_probe
 
     if current_run_folder() is None and config.checkpoint.save_last and not config.checkpoint.every_steps:
-        remedy = f"add {BACKEND_OPTION} to the launcher" if TORCHRUN_ID in os.environ else "use `elaswave launch`"
-        log.warning(f"the model will not be saved, as there is no run folder; {remedy}")
+        folder = create(parent_of_runs(os.environ), config.run.name)
+        os.environ[RUN_FOLDER_VARIABLE] = str(folder)
+        log.info(f"the run folder is {folder}")
     recorder = session.open_recorder(config)
     train(config, recorder=recorder, probe=open_probe(recorder))
 
@@ -62,7 +63,7 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     from elaswave.core import joining
     from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
     from elaswave.engines.pipeline.data.dataset import split_data
-    from elaswave.engines.pipeline.footprint import check_size
+    from elaswave.engines.pipeline.footprint import check_size, refusing_lack_of_memory
     from elaswave.engines.pipeline.models.build import build_model
     from elaswave.engines.pipeline.models.completion import complete
     from elaswave.engines.pipeline.models.huggingface import check_document_masking
@@ -70,7 +71,7 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     from elaswave.run.run_folder import current_run_folder
 
     config = complete(config, current_run_folder())
-    with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job:
+    with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job, refusing_lack_of_memory(config):
         job.member.checkpoints.keep_last_step()
         check_size(config, is_on_cpu=job.member.device_kind == "cpu")
         dataset, held_out = split_data(config, _tell_once)

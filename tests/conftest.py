@@ -93,7 +93,21 @@ def _the_fixtures_of_a_file_leave_the_environment_as_it_was() -> Iterator[None]:
 def _a_failed_save_in_this_process_does_not_fail_pytest() -> Iterator[None]:
     yield
     if (ending := sys.modules.get("elaswave.core.ending")) is not None:
-        ending.failed_saves.clear()
+        ending.failures_at_exit.clear()
+
+
+@pytest.fixture(autouse=True)
+def _an_error_in_this_process_saves_nothing_in_the_repository(tmp_path_factory) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if checkpoints := sys.modules.get("elaswave.core.checkpoints"):
+            given = checkpoints.parent_of_runs
+
+            def parent_of_runs(environ):
+                is_in_repository = given(environ).is_relative_to(Path(__file__).parents[1])
+                return tmp_path_factory.getbasetemp() / "runs" if is_in_repository else given(environ)
+
+            patch.setattr(checkpoints, "parent_of_runs", parent_of_runs)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ What follows depends on the work that has failed, also in scripts that import El
 - Encoding an entry of a framework's log that is no data, such as a figure: new workers get None. Arrays and tensors
   arrive.
 - Recording a step's events: the job goes on without them.
-- Storing the script's variables in a checkpoint: it is written without them, and the resumed run says so again.
+- Storing the script's variables in a checkpoint: it is written without them, and resumes only with `may_lose`.
 - Capturing a rank's variables, or admitting a worker: the worker fails. If that ends the job, the job saves.
 """
 

@@ -18,7 +18,8 @@ These are for what must be known before a config is read. Set them for `torchrun
   the number at the start.
 - `ELASWAVE_WORKERS_PER_NODE`: in place of `--nproc-per-node`, if torchrun is not started by its command line.
 - `ELASWAVE_MAY_DIFFER`: arguments that [may differ](running.md#checks-before-joining) between workers, such as
-  `--tag,--shard-dir`; `script` for the script itself.
+  `--tag,--shard-dir`; `script` for the script itself, `contents` for files that have changed since a checkpoint,
+  `rounding` for workers that round differently.
 - `ELASWAVE_OWN_PROCESSES=1`: an [unedited script](unedited.md) restarts as a whole, whatever framework it uses.
 - `ELASWAVE_FALLBACK=0`: without that variable, a script that would [fall back](unedited.md#falling-back) to restarts
   ends with an error.

@@ -25,10 +25,10 @@ from elaswave.communicator.group import Group
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.collective_backend import gather_json
-from elaswave.core.identity import may_differ, script_digest, versions
+from elaswave.core.identity import script_digest, versions
 from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError, WorkersDiffer
-from elaswave.launch.command import Command, short_path
+from elaswave.launch.command import Command, may_differ, short_path
 from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.events import Recorder
@@ -71,6 +71,7 @@ class Checkpoints(CheckpointWriter):
         script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
         keeps_only_last: checkpoints are off, but the step at which the job ends is saved.
+        needed_settings: what a command that resumes must add, by key.
         code: the digests of the script and of the model's structure; see `Manifest.code`.
     """
 
@@ -98,6 +99,7 @@ class Checkpoints(CheckpointWriter):
         self.origin: Path | None = None
         self.origin_step = 0
         self.script_advice = ""
+        self.needed_settings = dict[str, str]()
         self.stop_estimate = StopEstimate(config.elasticity, first_run_folder())
 
     def set_origin(self, folder: Path, step: int) -> None:
@@ -133,12 +135,14 @@ class Checkpoints(CheckpointWriter):
         """
         self.keeps_only_last = self._config.save_last and not self.are_on and self._run_folder is not None
 
-    def choose_run_folder(self) -> None:
-        """Give a process without a launcher a run folder for its last step, if it has no other place for that."""
-        if self._run_folder is None and not self.are_on:
+    def choose_run_folder(self) -> Path:
+        """Return the run folder. A process without a launcher gets one here, where its last step can be saved."""
+        if self._run_folder is None:
             self._run_folder = parent_of_runs(os.environ) / self.run
-            self._job_folder = self._run_folder / folders.LAST_SUBFOLDER
-            self._is_in_run_folder = True
+            if not self.are_on:
+                self._job_folder = self._run_folder / folders.LAST_SUBFOLDER
+                self._is_in_run_folder = True
+        return self._run_folder
 
     def is_due(self, step: int) -> bool:
         """Return whether this step is saved: by the interval, or in place of a checkpoint that a failure has cost."""
@@ -297,6 +301,11 @@ class Checkpoints(CheckpointWriter):
             is_spared = partial(folders.is_milestone, every_steps=config.every_steps, count=config.num_older)
             self.format = self.format._replace(prune=partial(folders.prune, stays=is_spared))
 
+    def keep_all(self) -> None:
+        """Delete no checkpoint from now on, as later ones may be worse."""
+        self._keeps_older = False
+        self.format = self.format._replace(prune=lambda *_: None)
+
     def drop_older(self) -> None:
         """Delete what unfinished saves have left, and what `keep_older` has spared, as the training is over.
 
@@ -320,8 +329,7 @@ class Checkpoints(CheckpointWriter):
     def stop_message(self, step: int) -> str:
         """Return the message for a job that has stopped after `step`: how to resume, or that it was not saved."""
         if not self.saves_at_end:
-            why = "the job has no run folder" if self._config.save_last else "checkpoint.save_last is off"
-            return f"Nothing was saved, as checkpoint.every_steps is 0 and {why}."
+            return "Nothing was saved, as checkpoint.every_steps is 0 and checkpoint.save_last is off."
         newest = self.newest() or self.origin
         if newest is None or not newest.name.startswith(self.path_of(step).name):
             return f"That step could not be saved. {self.advice()}"
@@ -362,7 +370,7 @@ class Checkpoints(CheckpointWriter):
         """
         uses_auto = self._training or (self._config.resume == folders.AUTO and not self._is_in_run_folder)
         value = folders.AUTO if uses_auto else short_path(checkpoint)
-        command = Command.of_this_job().resuming(value, self._config.resume)
+        command = Command.of_this_job().resuming(value, self._config.resume).with_settings(self.needed_settings)
         if self._training and self._is_in_run_folder and self._config.folder:
             command = command.with_settings({"checkpoint.folder": ""})  # `auto` would search only there
         return str(command.allowing("script") if uses_auto and after_edit else command)

@@ -10,22 +10,18 @@ from typing import Any
 
 from elaswave.config import DENORMALS_MARK, Denormals
 from elaswave.core.member import Member
-from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import threads
 
 
 def choose_denormals(member: Member, before: Denormals) -> None:
     """Set whether denormal floats are flushed to zero: by the config, or with `auto` as `before` the resume.
 
-    Call it before the first step.
+    Call it before the first step. For a new run, `before` is `AUTO`: it flushes them if the processor can.
     """
     training = member.config.training
     treatment = before if training.denormals is Denormals.AUTO else training.denormals
-    if treatment is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():
-        treatment = Denormals.KEEP
-        if member.rank == min(member.client.newest_view.ranks()):
-            text = "this processor can't flush denormals to zero: a run on one that can has other results"
-            tell_warning(member.recorder, text)
+    if treatment is Denormals.AUTO:
+        treatment = Denormals.FLUSH if threads.can_flush() else Denormals.KEEP
     training = training.model_copy(update={"denormals": treatment})
     member.set_config(member.config.model_copy(update={"training": training}))
     if treatment is Denormals.FLUSH:

@@ -13,7 +13,8 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 
 from elaswave.base.clock import Deadline
-from elaswave.base.log import log
+from elaswave.base.files import write_file
+from elaswave.base.log import log, warn_once, worker_log
 from elaswave.base.patches import Patch
 from elaswave.base.topology import covered_by_snapshots
 from elaswave.communicator.group import Group
@@ -39,6 +40,7 @@ from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
+from elaswave.run.run_folder import current_run_folder
 from elaswave.state.checkpoint.lease import NotOwner
 
 LOOP_EXIT = Patch(
@@ -51,7 +53,8 @@ LOOP_EXIT = Patch(
 
 _DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
 
-failed_saves: dict[int, str] = {}  # by pid, as children of this process inherit it
+LEFT_OUT_FILE = "left_out"  # in the run folder: see `note_left_out`
+failures_at_exit: dict[int, str] = {}  # why a finished training has failed; by pid, as children inherit it
 
 
 # -- some members leave ----------------------------------------------------------------------------------------
@@ -131,8 +134,7 @@ def _stop_job(member: Member, group: Group) -> None:
 
     This is for when all members that have the training state leave after the same step.
     """
-    if isinstance(member.client, SoloClient):
-        member.checkpoints.choose_run_folder()
+    member.checkpoints.choose_run_folder()
     save_step(member)
     group.barrier()
     member.leaving.stop_job()
@@ -203,19 +205,35 @@ def note_finished(member: Member, *, is_early: bool) -> None:
     member.set_finished(True)
     this_worker.end_training()
     member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if is_early else "finished")
+    if member.run_folder is not None:
+        with suppress(OSError):
+            failures_at_exit[os.getpid()] = (member.run_folder / LEFT_OUT_FILE).read_text()
     if why := member.checkpoints.why_unsaved:
-        failed_saves[os.getpid()] = why
+        failures_at_exit[os.getpid()] = f"its last {why}"
 
 
-def exit_if_unsaved() -> None:
-    """Exit with status 1 if the last checkpoint has failed; call this when the script has ended.
+def note_left_out(text: str) -> None:
+    """Warn that a failure has cost work of the script that nobody repeats, and let the job end with status 1.
+
+    The training goes on. A file tells the workers that finish it, as this one may be gone by then.
+    """
+    warn_once(worker_log, text)
+    if this_worker.has_finished:
+        failures_at_exit[os.getpid()] = text
+    elif (folder := current_run_folder()) is not None:
+        with suppress(OSError):
+            write_file(folder / LEFT_OUT_FILE, text)
+
+
+def exit_if_failed() -> None:
+    """Exit with status 1 if the last checkpoint has failed, or work was left out; call this when the script has ended.
 
     The job doesn't fail earlier for that, as the script may save the model itself.
     """
     # `sys.last_value` is set if the script has ended with an exception, whose status must stay.
-    if (why := failed_saves.get(os.getpid())) is None or getattr(sys, "last_value", None) is not None:
+    if (why := failures_at_exit.get(os.getpid())) is None or getattr(sys, "last_value", None) is not None:
         return
-    error = LaunchError(f"the training has finished, but its last {why}")
+    error = LaunchError(f"the training has finished, but {why}")
     exit_report.exit_with(error)
     log.error(f"error: {error}")
     with suppress(OSError, ValueError):

@@ -41,7 +41,7 @@ from elaswave.communicator.torch_group import resolve
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
 from elaswave.config.given import is_setting
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
-from elaswave.launch.command import MAY_DIFFER
+from elaswave.launch.command import may_differ, normalized
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.worker.script_facts import original_of
 from elaswave.launch.worker.unused_settings import peek_arguments
@@ -59,11 +59,6 @@ SETTINGS_SUFFIXES = frozenset({".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml"
 CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
 
 Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
-
-
-def may_differ(name: str, environ: Mapping[str, str]) -> bool:
-    """Return whether the user has listed a name in `MAY_DIFFER`."""
-    return _normalized(name) in map(_normalized, environ.get(MAY_DIFFER, "").split(","))
 
 
 def script_digest(environ: Mapping[str, str]) -> str:
@@ -117,7 +112,7 @@ def argument_identity(words: Sequence[str]) -> dict[str, str]:
     return {
         f"argument {name}": " ".join(map(_comparable_value, values))
         for name, values in grouped(_names_and_values(redacted(words))).items()
-        if not (_normalized(name) in PLACE_ARGUMENTS or is_secret(name) or is_setting(name.lstrip("-")))
+        if not (normalized(name) in PLACE_ARGUMENTS or is_secret(name) or is_setting(name.lstrip("-")))
     }
 
 
@@ -145,10 +140,6 @@ def _names_and_values(words: Iterable[str]) -> Iterator[tuple[str, str]]:
             yield (name, value) if equals and name else (str(number), word)
     if option:
         yield option, "given"
-
-
-def _normalized(name: str) -> str:
-    return name.strip().lstrip("-").replace("-", "_").lower()
 
 
 def _comparable_value(value: str) -> str:

@@ -6,9 +6,8 @@ No survivor has run what the script sets up under `if job.is_main:`.
 
 from contextlib import suppress
 
-from elaswave.base.log import worker_log
 from elaswave.core.collective_backend import gather_json
-from elaswave.core.ending import save_step
+from elaswave.core.ending import note_left_out, save_step
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.errors import LaunchError, PeerLost
@@ -30,7 +29,7 @@ def restart_with_main_worker(member: Member) -> None:
     member.main_role.go_on_without_setup()
     if member.world().rank == 0:
         successor.request_successor()
-        worker_log.warning(successor.WITHOUT_SETUP.format(rank=member.rank))
+        note_left_out(successor.WITHOUT_SETUP.format(rank=member.rank))
 
 
 def try_restart(member: Member, why: str) -> None:

@@ -17,7 +17,8 @@ COMMAND_VARIABLE = "ELASWAVE_COMMAND"  # for workers: the `Command` as JSON
 RESUME = "checkpoint.resume"
 MAY_DIFFER = "ELASWAVE_MAY_DIFFER"
 """Comma-separated names of arguments that may differ between workers. `script` stands for the script itself, which may
-then differ from a checkpoint's, too; `optimizer` lets a loop resume with the saved options in place of the script's."""
+then differ from a checkpoint's, too; `optimizer` lets a loop resume with the saved options in place of the script's;
+`contents` allows changed files at a resume, and `rounding` workers whose optimizers round differently."""
 _REPEATED_VARIABLES = ("ELASWAVE_CHECKPOINT_", "ELASWAVE_RUNS", "ELASWAVE_SPARES", MAY_DIFFER)
 """Name prefixes of the environment variables that a command repeats, as they may have been set for it alone."""
 
@@ -85,6 +86,15 @@ class Command:
             return replace(self, faults="")
         resuming = self.with_settings({RESUME: checkpoint}, in_place_of=[(RESUME, present_value)])
         return replace(resuming, faults="")
+
+
+def may_differ(name: str, environ: Mapping[str, str]) -> bool:
+    """Return whether the user has listed a name in `MAY_DIFFER`."""
+    return normalized(name) in map(normalized, environ.get(MAY_DIFFER, "").split(","))
+
+
+def normalized(name: str) -> str:
+    return name.strip().lstrip("-").replace("-", "_").lower()
 
 
 def program_words(name: str, module: str) -> list[str]:

@@ -3,18 +3,24 @@
 Built-in models have formulas, so that planning for them doesn't import torch. Others run on torch's fake tensors.
 """
 
+import re
 import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from elaswave.base import limits
 from elaswave.config import Config
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, LayerMemory, weight_bytes
 from elaswave.errors import ConfigError
+from elaswave.launch.worker import arrival
+from elaswave.launch.worker.status import this_worker
 
 ADAMW_STATE_BYTES = 12  # the master weight and two moments
 BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in units of its width
 LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass of a cross entropy has at once
 TRAINED_BYTES_MIN = 8  # of a weight and its gradient's sum, at each worker that holds it
+LACK_OF_MEMORY = re.compile("(can't|cannot) allocate memory|out of memory|bad_alloc|^MemoryError", re.IGNORECASE)
 THREAD_FLOPS = 1e11  # about what a fast core reaches
 
 
@@ -49,7 +55,7 @@ def check_size(config: Config, *, is_on_cpu: bool) -> None:
     if profile is None:
         return
     model = config.model
-    sizes = ", ".join(f"{key} = {getattr(model, key)}" for key in ("layers", "width", "vocabulary", "sequence_length"))
+    sizes = _sizes_of(config)
     is_transformer = model.name in ("gpt", "encoder")
     needed = max(profile.unit_elements) * FLOAT_BYTES
     if is_on_cpu:
@@ -65,6 +71,25 @@ def check_size(config: Config, *, is_on_cpu: bool) -> None:
     if is_on_cpu and is_transformer and (pass_s := _micro_batch_flops(config) / THREAD_FLOPS) > timeout_s:
         why = f"one micro-batch takes about {pass_s:,.0f} s on a CPU, and workers wait for {timeout_s:g}"
         raise ConfigError("model", sizes, f"{why}; use smaller sizes or GPUs, or raise elasticity.collective_timeout_s")
+
+
+@contextmanager
+def refusing_lack_of_memory(config: Config) -> Iterator[None]:
+    """Raise ConfigError if memory runs out in a job's first steps, as `check_size` knows only low bounds."""
+    try:
+        yield
+    except (MemoryError, OSError, RuntimeError) as error:
+        is_early = this_worker.steps_trained < 2 and not arrival.is_late()  # later, the others can go on
+        if not (is_early and LACK_OF_MEMORY.search(f"{type(error).__name__}: {error}")):
+            raise
+        why = "a worker has run out of memory; use smaller sizes or micro-batches, more stages, or more memory"
+        raise ConfigError("model", _sizes_of(config), why) from error
+
+
+def _sizes_of(config: Config) -> str:
+    """Return the settings that decide a model's size, for a message."""
+    keys = ("path", "sequence_length") if config.model.path else ("layers", "width", "vocabulary", "sequence_length")
+    return ", ".join(f"{key} = {getattr(config.model, key)}" for key in keys)
 
 
 def _memory_of_process() -> int:

@@ -165,7 +165,7 @@ class OriginChooser:
             if not load_buffers(layers, self._member.world(), folder):
                 align_buffers(layers, self._member.world(), reports.buffer_reports)
         else:
-            choose_denormals(self._member, Denormals.FLUSH)
+            choose_denormals(self._member, Denormals.AUTO)
             align_buffers(layers, self._member.world(), reports.buffer_reports)
             align_weights(layers, self._member.world(), reports.buffer_reports)
             shards.optimizer.initialise(

@@ -13,7 +13,6 @@ import torch
 from torch import nn
 
 from elaswave.base import omissions
-from elaswave.base.log import worker_log
 from elaswave.core import ending
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.loop_body import LoopBody
@@ -33,14 +32,14 @@ from elaswave.launch import mailbox
 from elaswave.launch.mailbox import MainWork
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.script.variables.losses import Suspects, refuse
+from elaswave.script.variables.losses import ALL, LACKED, Loss, Suspects, refuse
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import states
 
 VARIABLES_FILE = "variables.pt"  # in a checkpoint
-NOT_STORED = "the checkpoint lacks the script's own variables, so a resumed run begins with their first values"
-NOT_READ = "the script's own variables can't be read from the checkpoint, so they have their first values"
-LOST = "all workers that had the script's own variables have failed, so these have their first values again"
+NOT_STORED = "the checkpoint lacks the script's own variables, so a resume from it needs elasticity.may_lose"
+NOT_READ = "the script's own variables can't be read from the checkpoint"
+LOST = Loss("all workers that had the script's own variables ({}) have failed", "Resume from an earlier checkpoint")
 STORED_ANSWER = (
     "the new main worker has repeated step {step}, and may have left its work out: ask for job.is_main again after "
     "the optimizer's step()"
@@ -175,7 +174,7 @@ class ScriptBody(ScriptEnd):
         elif has_left and not attempt.is_cut:
             self._variables.take((step, Place.EXIT))
         if attempt.lacks_answer:
-            worker_log.warning(STORED_ANSWER.format(step=step))
+            ending.note_left_out(STORED_ANSWER.format(step=step))
 
     def _find_losses(self, step: int) -> None:
         """Note on the last worker what a failure or a resume would lose, so that all refuse it when they meet."""
@@ -355,16 +354,17 @@ class ScriptBody(ScriptEnd):
                 of_main = _main_values_for(self._variables.of_main.state(), self._progress)
             state = {"snapshots": snapshots, "loss": self._member.loss, "of_main": of_main}
             return {VARIABLES_FILE: partial(torch.save, states.storable(state))}
-        return {}
+        return {VARIABLES_FILE: partial(torch.save, None)}
 
     def _begin_without_survivors(self) -> None:
         """Begin with the variables of the checkpoint that the job resumes from, if it has any. Collective."""
         member = self._member
         world = member.world()
         step = member.step
-        if step != member.checkpoints.origin_step and world.rank == 0:
-            worker_log.warning(LOST)
-        if state := read_once(world, self._read_variables):
+        state = read_once(world, self._read_variables)
+        if state is None or (member.has_committed_step and step != member.checkpoints.origin_step):
+            refuse(LACKED if state is None else LOST, [ALL], member.config.elasticity.may_lose)
+        if state:
             self._variables.restore(state["snapshots"], tells=world.rank == 0)
             self._variables.of_main.load(state["of_main"])
             member.set_loss(state["loss"])
@@ -373,14 +373,15 @@ class ScriptBody(ScriptEnd):
             self._variables.take((step, Place.END))
         self._note(done=step, met=step)
 
-    def _read_variables(self) -> dict[str, Any]:
-        """Return what `files` has stored; empty for a checkpoint of a config or of an earlier release."""
+    def _read_variables(self) -> dict[str, Any] | None:
+        """Return what `files` has stored, or None if that has failed; empty for a config or an earlier release."""
         checkpoints = self._member.checkpoints
         with omissions.tolerated(NOT_READ):
             if checkpoints.origin_step == self._member.step and (origin := checkpoints.origin) is not None:
                 with suppress(FileNotFoundError), (origin / VARIABLES_FILE).open("rb") as file:
                     return states.from_storable(torch.load(file, weights_only=True))
-        return {}
+            return {}
+        return None
 
     # -- after the loop ----------------------------------------------------------------------------------------
 
@@ -391,7 +392,7 @@ class ScriptBody(ScriptEnd):
             self._is_job_open = True
             client.report_training_ended()
         elif self._left_out:
-            worker_log.warning(self._left_out)
+            ending.note_left_out(self._left_out)
         self._tell_launcher(MainWork.REPEATABLE if self._is_job_open else MainWork.UNREPEATABLE)
         return not self._is_job_open
 

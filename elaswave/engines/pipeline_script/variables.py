@@ -68,12 +68,12 @@ class Variables:
         self._counters = [*filter(_counts_attempts, live_instances(enumerate))]
         self._loop = SimpleNamespace(counts=[*map(counters.position_of, self._counters)])
         self.roots = {**script_roots, "global generators": generators, "enumerate": self._loop}
-        self.of_main = MainValues(lambda: script_roots, lambda: left_out)
         self._changes = Changes(member.config.elasticity.script_state)
+        self.of_main = MainValues(lambda: script_roots, lambda: left_out, self._changes.lost.update)
         self._changes.begin(self.roots, left_out)
         self._snapshots: dict[Point, Undo] = {}
         may_lose = member.config.elasticity.may_lose
-        self.large_values = LargeValues(lambda: self._changes.read(self.roots, left_out), may_lose)
+        self.large_values = LargeValues(lambda: self._changes.read(self.roots, left_out), may_lose, self._changes.lost)
         self._kinds = set[tuple[str, type]]()  # of the script's objects, at the last search for new ones
         self._new_objects = dict[str, bool]()  # see `Changes.unsendable`
 

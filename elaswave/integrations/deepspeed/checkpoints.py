@@ -32,7 +32,7 @@ from elaswave.integrations.deepspeed.state import (
 from elaswave.state.checkpoint import export, folders, storage
 from elaswave.state.checkpoint.export import MODEL_FILE
 from elaswave.state.checkpoint.folders import Outcome, is_whole_archive
-from elaswave.state.checkpoint.manifests import RESUME_SETTING
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, changed_code
 from elaswave.state.checkpoint.tensors import pieces
 from elaswave.state.checkpoint.verified_reads import load_leniently, without_unread
 from elaswave.state.zero.interleaved_layout import Layout, Range, count, route
@@ -52,7 +52,13 @@ def _code_of(checkpoint: Path) -> Mapping[str, str]:
     return {}
 
 
-UNIVERSAL = Format(newest=lambda folder, _run: export.newest(folder), prune=export.prune, code=_code_of)
+def _prune(written: Path, keep: int) -> None:
+    """Delete old checkpoints, except for those that other code has written."""
+    code = _code_of(written)
+    export.prune(written, keep, lambda checkpoint: not changed_code(_code_of(checkpoint), code))
+
+
+UNIVERSAL = Format(newest=lambda folder, _run: export.newest(folder), prune=_prune, code=_code_of)
 
 
 def check_folder(config: Config, run_folder: Path | None) -> None:

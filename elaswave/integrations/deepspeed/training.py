@@ -308,7 +308,7 @@ class Training(Engine):
             member.set_step(checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group))
             self._tried_saving_step = member.step
         else:
-            choose_denormals(member, Denormals.FLUSH)
+            choose_denormals(member, Denormals.AUTO)
         optimizers = [self.engine.zero.optimizer]
         choose_denormals(member, denormals_of(optimizers))
         mark_denormals(optimizers, member)
@@ -351,6 +351,7 @@ class Training(Engine):
     def _save_before_failing(self) -> None:
         """Write this worker's part of the last committed step, unless a recovery has left it without an engine."""
         member = self.member
+        member.checkpoints.choose_run_folder()
         member.checkpoints.keep_last_step()
         is_unsaved = member.checkpoints.saves_at_end and member.step != self._tried_saving_step
         if is_unsaved and self.engine.real is not None and self.state.layouts:

@@ -2,14 +2,14 @@
 
 `is_last_process` is true on the last rank; outside of batches, while a rank has no worker, on the main worker. If the
 last rank fails after a training, nobody repeats what it was doing under `is_last_process`. The other workers wait for
-it at the script's end, and a warning names the line.
+it at the script's end, and the job ends with status 1 and names the line.
 """
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from elaswave.base.log import worker_log
 from elaswave.base.topology import View
+from elaswave.core.ending import note_left_out
 from elaswave.core.interim import InterimMembership
 from elaswave.errors import DeadlineExceeded
 from elaswave.script.loop.loop import Loop
@@ -83,5 +83,5 @@ class RankTasks:
         """Forget the recorded rank-specific work. With `tells`, first warn of work whose worker has failed."""
         for warning, worker_ids in self._workers_by_warning.items():
             if tells and any(has_failed(worker_id, view) for worker_id in worker_ids):
-                worker_log.warning(warning)
+                note_left_out(warning)
         self._workers_by_warning = {}

@@ -339,6 +339,7 @@ class RankCatchUp:
                 of_survivor = values_of(as_bytes(package["of_survivor"]))
                 if lost := self._own_values.drop_incomplete_modules(values, of_survivor):
                     worker_log.warning(STARTS_OVER.format(rank=rank, paths=format_paths(lost)))
+                    loop.script.changes.lost.update(lost)
             snapshots.restore(values)
             if values.left_out and self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
                 worker_log.warning(LEFT_OUT.format(rank=rank, step=self._step, paths=format_paths(values.left_out)))
@@ -347,6 +348,7 @@ class RankCatchUp:
             snapshots.restore(values, {*values.paths} - {*package["differing"]})
             if package["differing"]:
                 worker_log.warning(LOST.format(rank=rank, paths=format_paths(package["differing"])))
+                loop.script.changes.lost.update(package["differing"])
 
     def _take_gradients(self, place: Mapping[str, Any]) -> None:
         """Set the parameters' gradients to those of the survivors.
@@ -397,6 +399,7 @@ class RankCatchUp:
         if paths := snapshots.paths_unlike(values_of(as_bytes(package["at_wait"])), alike_so_far):
             step = loop.member.step + int(loop.status.is_in_step)
             worker_log.warning(UNLIKE.format(rank=loop.ranks.own, paths=format_paths(sorted(paths)), step=step))
+            loop.script.changes.lost.update(paths)
 
     def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
         """Finish the catch-up once this process has joined: take the survivors' snapshots, gradients and logs.

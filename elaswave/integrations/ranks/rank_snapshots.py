@@ -518,6 +518,7 @@ class RankSnapshots:
         with self._replay.unrecorded():
             if failed := self._own.restore(values, self._member.device, paths):
                 worker_log.warning(NOT_SET.format(rank=self._ranks.own, paths=format_paths(failed)))
+                self._script.changes.lost.update(failed)
 
     def stored_paths(self) -> set[str]:
         """Return the paths of the variables that `for_checkpoint` has of any rank."""

@@ -240,6 +240,7 @@ class ShardedRanks(RanksOfShards):
         lacking = snapshots.differing & outdated if len(stored) == len(ranks) else snapshots.differing
         if lacking and self._workers.is_first:
             worker_log.warning(LACKS.format(ranks=", ".join(map(str, ranks)), paths=format_paths(sorted(lacking))))
+            self._script.changes.lost.update(lacking)
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.core.collective_backend import gather_json
-from elaswave.core.ending import exit_status, let_leave
+from elaswave.core.ending import exit_status, let_leave, note_left_out
 from elaswave.core.waiting import WaitStatus, poll_peers, wait_alone
 from elaswave.errors import PeerLost
 from elaswave.integrations.ranks.catch_up import RankCatchUp
@@ -406,7 +406,7 @@ class WaitingRanks(RankMap):
         self.snapshots.collect_through_group(at_safe_point=True)
         self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
-            worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.status.is_in_step))
+            note_left_out(LEFT_OUT.format(step=loop.member.step + loop.status.is_in_step))
         needs_all = remedy is Remedy.END or (is_own_loop and self.collectives.are_called)
         if is_stopped and loop.status.is_computing and needs_all:
             self._stop()

@@ -8,13 +8,15 @@ only one worker can start is not the job that was asked for.
 
 The job fails if the main worker is killed or stopped when the others have ended, as while it saves under a stored
 `rank == 0`. If two main workers in a row raise the same exception after the same step, the job goes on without that
-task, and ends with status 1 if both were on one node.
+task, and ends with status 1. Across nodes, that needs a shared run folder.
 """
 
+import zlib
 from collections import Counter
 
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
 from elaswave.launch.worker.exit_report import ExitReport
+from elaswave.run.run_folder import current_run_folder
 
 REPORTS_MAX = 32
 
@@ -43,6 +45,8 @@ class ScriptErrors:
                 del self._errors_after_batches[next(iter(self._errors_after_batches))]
             if report.is_main:
                 self._main_errors[rank.local_rank] = report
+                if _has_come_before(report):
+                    self._undone_task = report
 
     def note_given_up(self, rank: Rank, report: ExitReport) -> None:
         """Make the job count as failed if a given-up replacement has the same traceback as the main worker before it.
@@ -89,3 +93,14 @@ class ScriptErrors:
         if not errors or len(errors) < len(self._ranks) - 1:
             return ""
         return f"{len(errors)} of {len(self._ranks)} workers have failed before their first step: {errors[-1]}"
+
+
+def _has_come_before(report: ExitReport) -> bool:
+    """Mark a main worker's error in the run folder, and return whether one on any node has had it after this step."""
+    name = f"main-error-after-step-{report.computed_step}-{zlib.crc32(ascii(report.error).encode()):x}"
+    try:
+        if (folder := current_run_folder()) is not None:
+            (folder / name).touch(exist_ok=False)
+    except OSError as error:
+        return isinstance(error, FileExistsError)
+    return False

@@ -326,8 +326,8 @@ class Loop(CheckedLoop):
         if self.engine.computes_alone:
             hints.tell_of_idle_workers(len(self.workers.ids), self.data.epochs.batches_per_step)
         hints.refuse_lost_buffers(self.buffers, len(step.batches), self.status.kind.data_ranks)
-        if not (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))):
-            hints.tell_of_nonfinite_weights(step.number)
+        if not step._is_finite and self.status.last_stepped == step.number and hints.finds_nonfinite(step.number):
+            self.member.checkpoints.keep_all()
         hints.tell_of_coarse_sums(self.gradients.numerics, len(step.batches))
 
     def report_step(self, result: StepResult) -> None:

@@ -7,7 +7,7 @@ sent. All else is each worker's own, such as a time or the sum of its own losses
 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from types import FrameType, FunctionType
+from types import FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,6 +19,7 @@ from elaswave.communicator.group import Group
 from elaswave.config import ScriptState
 from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.launch.worker import successor
+from elaswave.launch.worker.status import this_worker
 from elaswave.reports.sinks import created_loggers
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
@@ -111,6 +112,7 @@ class Changes:
             that has returned to its first one, such as a patience of 0, is another after the replay of the first step.
         changed_elsewhere: paths that have changed in the workers, or the run, from which this worker has got its
             values. An object in which a number, an array or a list has changed is among them.
+        lost: paths whose values a failure or a resume has cost this worker; see `losses`.
         resumed_arrays: paths of the arrays that a checkpoint has given, until a step can show which are too large.
     """
 
@@ -120,6 +122,7 @@ class Changes:
         self._baseline: Baseline | None = None
         self.skipped_paths = set[str]()
         self.changed_elsewhere = set[str]()
+        self.lost = set[str]()
         self.resumed_arrays = set[str]()
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
@@ -359,6 +362,8 @@ class Changes:
                 [*map(objects.readable, paths[:RECORDED_MAX])] for paths in (assigned_paths, unassigned_paths)
             )
             recorder.emit(Variables, restored=restored, different=different)
+        if sets_values and not this_worker.is_unedited:
+            self.lost.update(path for path in warned_of if not _is_within_library(path, present))
         if warned_of:
             remedy = "if the training needs any of it, see docs/replacements.md#new-workers"
             worker_log.warning(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
@@ -412,6 +417,13 @@ def _is_harmless(change: Change, value: Value) -> bool:
     return _is_bookkeeping_of_library(change, value) or (
         not (change.is_entry or _is_computed(change, value)) and value.name in attributes_set_by_libraries(type(holder))
     )
+
+
+def _is_within_library(path: str, present: Values) -> bool:
+    """Return whether a path leads through a library's object, whose parts may differ between processes by design."""
+    holders = (holder.thing for holder in filter(None, map(present.by_path.get, holders_of(path)[1:])))
+    plain = (*objects.CONTAINERS, FrameType, ModuleType)
+    return any(not (issubclass(type(holder), plain) or objects.class_of_script(holder)) for holder in holders)
 
 
 def _is_longer(value: Value, length: int) -> bool:

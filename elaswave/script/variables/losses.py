@@ -12,12 +12,14 @@ The job ends, and names the variable, as soon as one of these is seen:
 - A lasting value differs between the ranks of a framework's script, and is too large to be copied in every step.
 - A sharded model's step or a pipeline's body, which a failure repeats, changes more than 16 MB of tensors in place.
 - A buffer keeps changing without a rule while a rank has several batches in a step, or with `broadcast_buffers=False`.
-  This ends an unedited script, too, if it can't fall back.
 - A pipeline's script advances an iterator, changes a library's object that can't be copied, or keeps an object that it
   has made in its loop. Files, loggers, progress bars, trackers, times and the objects of a single step don't count.
 
 What a data set holds counts as its cache. An unedited script falls back instead. If that is too late, it gets a
-warning and goes on, as torchrun would lose the variable, too.
+warning and goes on, as torchrun would finish it.
+
+Some losses show only after a failure or a resume. The job then saves and ends before its next step, and names the
+variable. That checkpoint lacks the value, too; earlier ones stay.
 """
 
 import re
@@ -38,11 +40,11 @@ ALL = "*"
 
 
 class Loss(NamedTuple):
-    """A way to lose variables; `reason` has a place for their names. `is_certain`: it takes no failure."""
+    """A way to lose variables; `reason` has a place for their names. `has_happened`: a failure has cost them."""
 
     reason: str
     remedy: str
-    is_certain: bool = False
+    has_happened: bool = False
 
 
 OF_MAIN = Loss("only the main worker changes {}: too large to pass to the next one", "Change that on all workers")
@@ -53,24 +55,30 @@ OF_RANK = Loss(
 IRREVERSIBLE = Loss(
     "a step that a failure repeats would change {} twice: too large to be set back", "Give that to job.keep"
 )
+LOST = Loss("a worker has gone on without the true {}", "Resume from an earlier checkpoint", has_happened=True)
+LACKED = Loss("the checkpoint lacks the script's own variables ({})", "Resume from an earlier one")
 
 
 def refuse(loss: Loss, paths: Iterable[str], may_lose: Collection[str]) -> None:
     """Raise ConfigError for those of the paths that `may_lose` doesn't allow.
 
-    An unedited script falls back. If it can't any more, it is only told of what a failure would lose: its end would be
+    An unedited script falls back. If it can't any more, and no failure has come, it is only told: its end would be
     worse than torchrun.
     """
-    names = [] if ALL in may_lose else [name for name in map(readable, paths) if not within([name], may_lose)]
+    names = _needed(paths, may_lose)
     if not names:
         return
     reason = loss.reason.format(format_paths(names))
     remedy = f"{loss.remedy}. If the training doesn't need it, add its name to {SETTING}"
     if not this_worker.is_unedited:
         raise ConfigError(SETTING, tuple(may_lose), with_remedy(reason, remedy))
-    if this_worker.may_fall_back or loss.is_certain:
+    if this_worker.may_fall_back or loss.has_happened:
         raise NotElastic(SETTING, tuple(may_lose), reason, remedy)
     warn_once(worker_log, with_remedy(reason, remedy))
+
+
+def _needed(paths: Iterable[str], may_lose: Collection[str]) -> list[str]:
+    return [] if ALL in may_lose else [name for name in map(readable, paths) if not within([name], may_lose)]
 
 
 class Suspects(NamedTuple):
@@ -80,11 +88,13 @@ class Suspects(NamedTuple):
         of_main: the main worker's paths, each with whether its value lasts beyond a step.
         of_rank: the paths of a rank's lasting values.
         irreversible: the paths that the snapshot of a step couldn't set back.
+        lost: the paths that a failure or a resume has cost, whatever their size.
     """
 
     of_main: Mapping[str, bool]
     of_rank: Sequence[str] = ()
     irreversible: Sequence[str] = ()
+    lost: Sequence[str] = ()
 
 
 class LargeValues:
@@ -93,28 +103,34 @@ class LargeValues:
     Args:
         read: returns all values of the script.
         may_lose: `elasticity.may_lose`.
+        lost: `Changes.lost`, which is refused on all workers when they next meet.
     """
 
-    def __init__(self, read: Callable[[], Values], may_lose: Collection[str]) -> None:
+    def __init__(self, read: Callable[[], Values], may_lose: Collection[str], lost: Collection[str] = ()) -> None:
+        self._lost = lost
         self._read = read
         self._may_lose = may_lose
         self._reviewed = set[str]()
 
     def report(self, suspects: Suspects) -> Suspects | None:
         """Return those of this worker's suspects that have not been reviewed; None if there are none."""
-        of_main, of_rank, irreversible = ([*filter(self._is_new, paths)] for paths in suspects)
-        if not (of_main or of_rank or irreversible):
+        of_main, of_rank, irreversible = ([*filter(self._is_new, paths)] for paths in suspects[:3])
+        lost = _needed(self._lost, self._may_lose) if self._lost else ()
+        if not (of_main or of_rank or irreversible or lost):
             return None
-        return Suspects({path: suspects.of_main[path] for path in of_main}, of_rank, irreversible)
+        return Suspects({path: suspects.of_main[path] for path in of_main}, of_rank, irreversible, lost)
 
     def _is_new(self, path: str) -> bool:
         return _without_numbers(path) not in self._reviewed
 
     def review(self, reports: Sequence[Any], gather: Callable[[Any], list[Any]]) -> None:
         """Refuse what a failure would lose, given each worker's `report`. Collective, if one of them has suspects."""
+        if self._lost and len(reports) == 1:  # an only worker makes no report
+            refuse(LOST, sorted(self._lost), self._may_lose)
         if not any(reports):
             return
         of_workers = [Suspects(*report) for report in reports if report]
+        refuse(LOST, sorted({path for suspects in of_workers for path in suspects.lost}), self._may_lose)
         of_main = {path: is_lasting for suspects in of_workers for path, is_lasting in suspects.of_main.items()}
         of_ranks = sorted({path for suspects in of_workers for path in suspects.of_rank})
         irreversible = sorted({path for suspects in of_workers for path in suspects.irreversible})

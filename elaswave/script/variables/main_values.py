@@ -10,9 +10,9 @@ script's own objects. Of a growing list, only the new entries are sent. If the m
 work and the next step, the changes of that step are lost.
 
 The limits are 256 KB for a tensor, 1 MB for a step's changes, 32 MB in all, and 16 KB for a tensor that each step binds
-anew. A tensor on a GPU is sent a step later, so that no step waits for it; the next main worker names what is one step
-old. Some values are compared piece by piece, so their first change is found some steps later: an entry in the middle of
-more than 1,024, an object in a long list, and a layer of a deep model.
+anew. A tensor on a GPU is sent a step later, so that no step waits for it; if the next main worker's is one step
+old, the job saves and ends. Some values are compared piece by piece, so their first change is found some steps later:
+an entry in the middle of more than 1,024, an object in a long list, and a layer of a deep model.
 """
 
 import base64
@@ -48,9 +48,16 @@ class MainValues:
     Args:
         roots: returns the modules and running functions, also those of libraries.
         kept_ids: returns the ids of the objects whose contents all workers have.
+        note_lost: gets the paths that this worker lacks when it takes over.
     """
 
-    def __init__(self, roots: Callable[[], Roots], kept_ids: Callable[[], Collection[int]]) -> None:
+    def __init__(
+        self,
+        roots: Callable[[], Roots],
+        kept_ids: Callable[[], Collection[int]],
+        note_lost: Callable[[Iterable[str]], None] = lambda _: None,
+    ) -> None:
+        self._note_lost = note_lost
         self._script_roots = roots
         self._kept_ids = kept_ids
         self._watch = Watch(is_selective=True)
@@ -222,6 +229,7 @@ class MainValues:
         scan = self._watch.scan(self._roots(), is_limited=False)
         self._omit(scan, [path for path in scan.changes if path not in self._of_main or path in failed])
         self._on_device.add(copy_on_devices(scan))
+        self._note_lost(failed | (self._of_main & self._outdated))
         if lost := [*failed, *self._of_main.intersection(values.left_out)]:
             worker_log.warning(f"the new main worker lacks the last one's {format_paths(sorted(lost))}; {REMEDY}")
         if outdated := self._of_main & self._outdated:

@@ -65,9 +65,11 @@ class Script:
         self.loader: Any = None
         self._outer_roots = set[str]()
         self.held_by_framework = dict[str, Any]()
-        self.main_values = MainValues(self.roots, self.kept_ids)
+        self.main_values = MainValues(self.roots, self.kept_ids, changes.lost.update)
         self.may_lose = settings.may_lose
-        self.large_values = LargeValues(lambda: changes.read(self.roots(), self.kept_ids()), self.may_lose)
+        self.large_values = LargeValues(
+            lambda: changes.read(self.roots(), self.kept_ids()), self.may_lose, changes.lost
+        )
         self._irreversible = list[str]()  # paths that the last repeatable step has changed, too large to be set back
         self.is_batchwise = False
         self.shown_rows = set[int]()
@@ -311,6 +313,7 @@ class Script:
             self._restore_snapshot(undo)
             if paths := [*undo.too_large(), *undo.changed_library_objects()]:
                 worker_log.warning(NOT_PUT_BACK.format(paths=format_paths(paths)))
+                self.changes.lost.update(paths)
 
     def find_iterators(self) -> None:
         """Collect the script's iterators from the snapshot of the present step, for `can_repeat_steps`."""

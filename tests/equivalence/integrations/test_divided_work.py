@@ -21,8 +21,9 @@ def test_every_part_is_done_once_unless_a_line_tells_of_its_failed_rank(kind, vi
     agent = job.torchrun(
         2, command=[SCRIPT, kind, victim, place], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC
     )
-    assert job.ended(agent, timeout_s=250) == 0, job.output(agent)
+    status = job.ended(agent, timeout_s=250)
     output = job.output(agent)
+    assert status == ("may be incomplete" in output), output
     assert output.count("died") == 1, output
     assert not re.search("Traceback|diverged|not replaced", output), output
     results = dict(re.findall(r"RESULT (\w+) = (.*?);", output))

@@ -69,6 +69,7 @@ def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, health
 
 def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(tmp_path):
     options = {"script": REDUCES, "workers": 2, "COPIES": "none"}
+    options["ELASWAVE_SETTINGS"] = """--elasticity.may_lose='["largest", "alarm", "clipped"]'"""
     killed = run(tmp_path / "killed", DIE="norm:2,count:4,alarm:6,late:9", **options)
     assert len([*tmp_path.glob("killed/died*")]) == 4
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)) != {}, killed

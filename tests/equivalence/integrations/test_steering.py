@@ -64,7 +64,7 @@ def test_with_stand_ins_it_shrinks(framework, tmp_path):
 
 def test_a_job_that_has_shrunk_before_its_first_collective_prints_no_wrong_total_even_after_a_resume(tmp_path):
     ended = run(tmp_path / "ended", "accelerate", "log", fails=True, DIE="batch:2")
-    assert ended.resuming, ended.output
+    assert re.search(rf"is saved.*--checkpoint.resume=.* {STAND_INS}", ended.output), ended.output
     resumed = run(tmp_path / "resumed", "accelerate", "log", fails=True, ELASWAVE_SETTINGS=ended.resuming)
     for ending in (ended, resumed):
         assert "lack batches after step 1" in ending.output, ending.output

@@ -17,7 +17,7 @@ GRID = "--parallelism.stages=2"
 
 def with_orders(orders: str, *overrides: str) -> dict:
     """Options of a job whose workers are on two nodes, or more."""
-    variables = {"STEP_WINDOWS": orders}
+    variables = {"STEP_WINDOWS": orders, "ELASWAVE_MAY_DIFFER": "rounding"}
     return {"module": "support.step_windows", "variables": variables, "overrides": [GRID, *overrides], "replace": False}
 
 

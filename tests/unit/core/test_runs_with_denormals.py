@@ -17,7 +17,7 @@ from elaswave.config import DENORMALS_MARK, Config, Denormals, from_mapping
 from elaswave.control.primary.compatibility import mismatch
 from elaswave.core import identity
 from elaswave.core.denormals import choose_denormals
-from elaswave.run.events import Recorder
+from elaswave.errors import ConfigError
 from elaswave.state.numerics import threads as denormals
 
 SMALL = 1e-39
@@ -154,17 +154,15 @@ def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monke
     able = identity.cpu_limits(Config())
     for module in (denormals, identity):
         monkeypatch.setattr(module, "can_flush", lambda: False)
-    unable, told = identity.cpu_limits(Config()), []
-    member: Any = SimpleNamespace(
-        config=Config(),
-        rank=0,
-        client=SimpleNamespace(newest_view=SimpleNamespace(ranks=lambda: [0, 1])),
-        recorder=Recorder((SimpleNamespace(emit=lambda event: told.append(event["message"])),)),
-    )
+    monkeypatch.setattr(torch, "set_flush_denormal", lambda _: False)
+    unable = identity.cpu_limits(Config())
+    member: Any = SimpleNamespace(config=Config(), flush_denormals=lambda: denormals.flush(True))
     member.set_config = lambda config: setattr(member, "config", config)
-    choose_denormals(member, Denormals.FLUSH)
+    choose_denormals(member, Denormals.AUTO)
     assert member.config.training.denormals is Denormals.KEEP
-    assert "can't flush denormals to zero" in told[0]
+    member.config = Config()
+    with pytest.raises(ConfigError, match="can't flush denormals to zero; use 'keep'"):
+        choose_denormals(member, Denormals.FLUSH)
     a, b = (SimpleNamespace(versions=one, config_digest="same", address={}) for one in (able, unable))
     told = [mismatch(a, b, "b") or "", mismatch(b, a, "a") or ""]
     assert "the processor of worker b can't flush denormals to zero, those in the job can" in told[0]

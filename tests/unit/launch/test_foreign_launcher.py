@@ -117,19 +117,12 @@ def test_a_script_is_refused_in_one_line(started, entry, capsys: pytest.CaptureF
     assert line.startswith("elaswave: error: WORLD_SIZE = '2': each process")
 
 
-@pytest.mark.parametrize(
-    ("variables", "remedy"),
-    [({}, "use `elaswave launch`"), (OF_TORCHRUN | {"WORLD_SIZE": "1"}, f"add {BACKEND} to the launcher")],
-)
-def test_one_process_trains_a_config_and_is_told_how_to_get_a_run_folder(
-    started, variables: dict[str, str], remedy: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-):
-    started(variables)
-    trained = []
-    monkeypatch.setattr(train, "train", lambda config, **_: trained.append(config))
-    assert train.main(["--config", str(Path(__file__).parents[3] / "configs/train/gpt_tiny.toml")]) == 0
-    assert len(trained) == 1
-    assert capsys.readouterr().err.endswith(f"as there is no run folder; {remedy}\n")
+@pytest.mark.parametrize("variables", [{}, OF_TORCHRUN | {"WORLD_SIZE": "1"}])
+def test_one_process_trains_a_config_and_saves_it_in_a_run_folder(started, variables: dict[str, str], tmp_path: Path):
+    started(variables | {"ELASWAVE_RUNS": str(tmp_path)})
+    config = Path(__file__).parents[3] / "configs/train/gpt_tiny.toml"
+    assert train.main(["--config", str(config), "--training.steps=1"]) == 0
+    assert [*tmp_path.glob("*/last/step-00000001/elaswave.json")]
 
 
 def test_the_ancestors_begin_with_the_parent_and_a_missing_process_has_no_command():

@@ -23,7 +23,7 @@ def test_no_compiler_is_imported_to_train(tmp_path):
     config = tmp_path / "config.toml"
     config.write_text(TINY.format(steps=2))
     done = subprocess.run(
-        [sys.executable, "-c", CODE, "--config", str(config)],
+        [sys.executable, "-c", CODE, "--config", str(config), "--checkpoint.save_last=false"],
         env={**os.environ, "ELASWAVE_RUNS": str(tmp_path / "runs")},
         capture_output=True,
         text=True,

@@ -9,7 +9,7 @@ from elaswave.script.loop.checkpoints.refusals import LateRefusal
 from elaswave.script.loop.core import LoopCore
 from elaswave.script.replay.verification import Verification
 
-LACKS_VARIABLES = "the checkpoint lacks the script's own variables, so a resumed run has only what its replay makes"
+LACKS_VARIABLES = "the checkpoint lacks the script's own variables, so a resume from it needs elasticity.may_lose"
 
 
 class Checkpointing:

@@ -63,6 +63,9 @@ class LateRefusal:
         memory.
         """
         exit_report.on_uncaught_error = partial(_save_if_alive, weakref.ref(self))
+        member = self._loop.member
+        if "script" in member.checkpoints.code and not member.is_in_with_block:
+            exit_report.report_uncaught_errors()  # also without a launcher; but never in a notebook
 
     def save_uncaught(self, error: BaseException) -> None:
         """Call `save` for an uncaught error, unless a worker's failure may have caused it.
@@ -79,15 +82,18 @@ class LateRefusal:
         """
         loop = self._loop
         member = loop.member
-        folder = member.run_folder
         has_state = loop.status.step_is_abandoned or not loop.is_catching_up
-        if folder is None or self._is_done or not (has_state and member.has_committed_step):
+        if self._is_done or not (has_state and member.has_committed_step):
             return
         if not leaves_good_state(error) or (member.has_left and isinstance(error, SystemExit)):
             return
         settings = member.config.checkpoint
         is_wanted = bool(settings.every_steps) or settings.save_last or omissions.is_of_bookkeeping(error)
+        if member.run_folder is None and not is_wanted:
+            return
         try:
+            folder = member.checkpoints.choose_run_folder()
+            folder.mkdir(parents=True, exist_ok=True)
             if isinstance(error, ElasWaveError):
                 self._save_after_refusal(folder, error)
             elif member.step >= FALLBACK_STEPS_MAX if this_worker.is_unedited else is_wanted:
@@ -212,8 +218,7 @@ class LateRefusal:
     def write_checkpoint(self) -> None:
         """Write the last checkpoint of this job, also if it writes no others. No older one is removed for it."""
         self._is_done = True
-        checkpoints = self._loop.member.checkpoints
-        checkpoints.set_format(checkpoints.format._replace(prune=lambda *_: None))  # no pruning of older ones
+        self._loop.member.checkpoints.keep_all()
         self._loop.ranks.save_last_step(self._loop.saver.save)
 
     def _save_checkpoint(self, caveat: str) -> None:

@@ -18,10 +18,10 @@ from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.loop.checked import CheckedLoop
-from elaswave.script.loop.checkpoints.checkpointing import LACKS_VARIABLES
 from elaswave.script.loop.checkpoints.saver import has_kept_models
 from elaswave.script.variables.capture.records import as_bytes, as_tensor, values_of
 from elaswave.script.variables.changes import format_paths, within
+from elaswave.script.variables.losses import ALL, LACKED, refuse
 from elaswave.state.checkpoint import folders, kept_file, migrate
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
 from elaswave.state.rng_resharding import key_of
@@ -185,8 +185,8 @@ def restore_script_state(loop: CheckedLoop) -> None:
     if inherited.get("causes") and loop.is_main and (loop.status.first_index or not loop.replay.has_inherited):
         causes = format_paths(inherited["causes"])
         worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
-    if inherited.get("lacks_variables") and loop.is_main:
-        worker_log.warning(LACKS_VARIABLES)
+    if inherited.get("lacks_variables"):
+        refuse(LACKED, [ALL], loop.script.may_lose)
     if values := inherited.get("values"):
         with loop.engine.restoring_variables():
             loop.script.restore(values, tells=loop.is_main)

@@ -1,7 +1,7 @@
 """Lines for the user where a loop runs on, but probably not as its author means it. Each is told once."""
 
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from elaswave.base.log import Notices
 from elaswave.config import Numerics
@@ -18,12 +18,10 @@ LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames l
 BUFFERS_OF_FIRST = Loss(
     "the script has set broadcast_buffers=False, but after each step every rank gets rank 0's {}",
     "Leave that option out",
-    is_certain=True,
 )
 ONE_OF_SEVERAL = Loss(
     "forward() changes the buffers {} in every batch, but a step would keep only the change by its first batch",
     'Say how to combine the batches: job.keep(model, buffers={"NAME": "mean"}), or "sum" for a count, or "first"',
-    is_certain=True,
 )
 ONE_OF_ACCUMULATED = ONE_OF_SEVERAL._replace(remedy="Don't accumulate gradients")
 
@@ -98,19 +96,16 @@ class Hints:
             loss = ONE_OF_SEVERAL if self._is_for_script else ONE_OF_ACCUMULATED
             refuse(loss, map(name_of, refs), may_lose)
 
-    def tell_of_nonfinite_weights(self, step: int) -> None:
-        """Warn if a weight is NaN or infinite after a step whose loss or gradients were not finite.
+    def finds_nonfinite(self, step: int) -> bool:
+        """Return whether a weight is NaN or infinite after a step, and warn of that."""
+        name = next((name for name, weight in self._kept.named_parameters().items() if not is_finite(weight)), None)
+        if name is not None:
+            text = f"{name.partition('.')[2]} is nan or infinite after step {step}; all checkpoints stay from now on"
+            self.tell_any_script("nan", text)
+        return name is not None
 
-        The weights are checked first, as a GradScaler or the script may have left the step out.
-        """
-        if not self.is_due("nan"):
-            return
-        for name, parameter in self._kept.named_parameters().items():
-            if not is_sharded(parameter) and not parameter.isfinite().all():
-                text = (
-                    f"{name.partition('.')[2]} is nan or infinite after step {step}, whose loss or gradients "
-                    "were not finite. The loop continues, as in plain torch: to skip such steps, call "
-                    "optimizer.step() only if clip_grad_norm_(...).isfinite()"
-                )
-                self.tell("nan", text)
-                return
+
+def is_finite(tensor: Any) -> bool:
+    """Return whether this worker's part of a tensor has no NaN and no infinity."""
+    local = tensor.to_local() if is_sharded(tensor) else tensor
+    return bool((local.coalesce().values() if local.is_sparse else local).isfinite().all())

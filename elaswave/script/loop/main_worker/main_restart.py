@@ -21,7 +21,7 @@ where the main worker has failed:
 
 A survivor acts without the setup only where a restart would lose the state or the result that all wait for, and a
 message says so: in `job.on_main`, when the job is told to stop, if the state can't be saved, and after a sharded
-model's job has ended.
+model's job has ended. Then, and if work is left out, the job finishes its training, but ends with status 1.
 """
 
 from typing import NoReturn

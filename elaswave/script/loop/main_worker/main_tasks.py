@@ -29,10 +29,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from elaswave.base.clock import Deadline
-from elaswave.base.log import warn_once, worker_log
 from elaswave.base.topology import View
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.mesh import POLL_MAX_S
+from elaswave.core.ending import note_left_out
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.replacements import make_room_if_chosen
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
@@ -196,7 +196,7 @@ class MainTasks:
                 return
         if (view := self._view_without_main()) is not None:
             if (loop := self._loop()) is not None and loop.status.is_in_step:
-                warn_once(worker_log, LEFT_OUT.format(step=loop.member.step + 1))
+                note_left_out(LEFT_OUT.format(step=loop.member.step + 1))
             else:
                 self._stands_in_for = view.main  # this may be the last chance to save the model
         if (loop := self.last_loop()) is not None:
@@ -366,10 +366,10 @@ class MainTasks:
         if self.is_main_in(loop):
             if is_of_script and main_restart.lacks_setup(member.client.newest_view):
                 main_restart.after_training(loop)
-            warn_once(worker_log, successor.WITHOUT_SETUP.format(rank=member.rank))
+            note_left_out(successor.WITHOUT_SETUP.format(rank=member.rank))
         elif is_first_rank and main_restart.is_due(loop):
             place = f"in step {member.step + 1}" if loop.status.is_in_step else f"after step {member.step}"
-            warn_once(worker_log, UNDONE.format(place=place))
+            note_left_out(UNDONE.format(place=place))
 
     # -- barriers ------------------------------------------------------------------------------------------------
 

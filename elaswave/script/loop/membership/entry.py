@@ -294,7 +294,7 @@ class LoopEntry:
         loop = self._loop
         member = loop.member
         if loop.status.is_initial_worker:
-            choose_denormals(member, Denormals.FLUSH)
+            choose_denormals(member, Denormals.AUTO)
         if loop.status.is_initial_worker and position is None:
             loop.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
         last_trained = member.step

@@ -1,4 +1,11 @@
-"""What a loop does before and after each `optimizer.step()` of its script."""
+"""What a loop does before and after each `optimizer.step()` of its script.
+
+## Limits (your own loop): Gradients that are not finite
+
+Before an optimizer applies them, the job saves its last step and ends. With fast numerics, it knows of them only by the
+logged `loss`. An unedited script trains on, as under torchrun, and so does an optimizer that calls a closure; once a
+weight is NaN, such a job deletes no checkpoint.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -8,11 +15,19 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.errors import ConfigError, NotElastic
+from elaswave.errors import ConfigError, NotElastic, NumericsError
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.checked import CheckedLoop
+from elaswave.script.loop.checks.hints import is_finite
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import as_successor
+from elaswave.script.loop.steps.step_state import StepState
 from elaswave.state.placeholders import is_sharded
+
+NOT_FINITE = (
+    "step {step} has a gradient that is nan or infinite. Look for a division by 0 or a root of 0, or lower the "
+    "learning rate; to skip such steps, call optimizer.step() only if clip_grad_norm_(...).isfinite()"
+)
 
 
 class OptimizerHooks:
@@ -60,6 +75,8 @@ class OptimizerHooks:
             main_tasks.before_update()
             if not loop.is_catching_up:
                 _check_squares(optimizer, loop.member.step + 1)
+                if (step := loop.status.present_step) is not None and not step._is_finite:
+                    self._refuse_nonfinite(optimizer, step, options)
         self._was_noting_numbers.append(loop.replay.numbers.is_active)
         loop.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
         if not loop.replay.is_on:
@@ -70,6 +87,16 @@ class OptimizerHooks:
             if self.steps_by_closure and options.get("closure"):
                 options["closure"] = partial(self._replay_closure, optimizer, options["closure"])
         loop.engine.before_optimizer(optimizer)
+
+    def _refuse_nonfinite(self, optimizer: torch.optim.Optimizer, step: StepState, options: dict[str, Any]) -> None:
+        """Raise NumericsError if an optimizer would apply a gradient that isn't finite, and so spoil the state."""
+        has_scaler = hasattr(optimizer, "found_inf") or "grad_scaler" in options  # a fused one skips the step itself
+        if this_worker.is_unedited or has_scaler or options.get("closure"):
+            return
+        gradients = (parameter.grad for group in optimizer.param_groups for parameter in group["params"])
+        if not all(is_finite(gradient) for gradient in gradients if gradient is not None):
+            self._loop.buffers.adopt(step._earlier_buffers)
+            raise NumericsError(NOT_FINITE.format(step=step.number))
 
     def _replay_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Keep an optimizer from changing weights in a replay; a replacement gets the survivors' updated ones."""

@@ -71,10 +71,12 @@ class Reduction:
         sums.set_gradients(summaries["touched"], largest)
         self._pass.sparse.make_sparse(used_rows)
         self._step.has_finite_gradients = math.inf not in largest
+        totals.store_in(self._step)
+        if not self._step._is_finite:
+            self._step._earlier_buffers = loop.buffers.start_values()
         sums.rescale(largest)
         loop.buffers.commit(statistics, len(self._step.batches) * loop.assignment.pieces, of_first_batch)
         loop.checks.rechecks.note_agreed(rechecks)
-        totals.store_in(self._step)
         self._step.collected = collected
         return True
 

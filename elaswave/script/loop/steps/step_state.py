@@ -1,5 +1,6 @@
 """What the parts of a loop know of its present step."""
 
+import math
 from abc import abstractmethod
 from typing import Any
 
@@ -18,6 +19,7 @@ class StepState(SharedBatches):
     passes = 0
     whole = False
     has_finite_gradients = True
+    _earlier_buffers: Any = None  # from before its batches, unless these were finite
     _began_s: float
     _pauses = False  # a framework calls hooks between its batches
     _counts_first = False  # the workers exchange a count of each batch before they compute any
@@ -26,6 +28,11 @@ class StepState(SharedBatches):
     def _next_batch(self) -> BatchPosition:
         """The position of the batch that follows this step's last one."""
         return self.epoch, self.batches.stop
+
+    @property
+    def _is_finite(self) -> bool:
+        """Whether the gradients and the logged loss of the last pass were finite, as far as that is known."""
+        return self.has_finite_gradients and math.isfinite(self.means.get("loss", 0.0))
 
     def _stand_in(self, first_batch: Any) -> Any:
         """Return the batch that the script gets in a replay of this step, given the first one of the loop."""

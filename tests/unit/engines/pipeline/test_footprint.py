@@ -9,12 +9,13 @@ from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from elaswave.base import limits
-from elaswave.config import from_mapping
+from elaswave.config import Config, from_mapping
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.tracing import traced_layers
-from elaswave.engines.pipeline.footprint import check_size, footprint_of
+from elaswave.engines.pipeline.footprint import check_size, footprint_of, refusing_lack_of_memory
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.errors import ConfigError
+from elaswave.launch.worker.status import this_worker
 
 SIZES = {"vocab_size": 256, "hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
 
@@ -96,3 +97,11 @@ def test_a_limit_of_addresses_counts_as_one_of_memory(monkeypatch):
 def test_the_host_of_a_gpu_needs_room_for_one_layer_only(monkeypatch):
     model = {"layers": 80, "width": 8192, "sequence_length": 200_000}
     check_on_a_host_of_a_terabyte(monkeypatch, model, addresses=2**33, is_on_cpu=False)
+
+
+def test_memory_that_runs_out_in_the_first_steps_is_told_in_our_words(monkeypatch):
+    monkeypatch.setattr(this_worker, "steps_trained", 0)
+    with pytest.raises(ConfigError, match=r"width = .*has run out of memory"), refusing_lack_of_memory(Config()):
+        torch.empty(1 << 60, dtype=torch.uint8)
+    with pytest.raises(RuntimeError, match="negative"), refusing_lack_of_memory(Config()):
+        torch.empty(-1)

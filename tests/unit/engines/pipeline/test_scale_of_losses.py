@@ -78,13 +78,14 @@ def test_a_summed_loss_is_not_divided(loss, targets):
     check_weights(net, plain)
 
 
-def test_a_sum_does_not_resume_a_release_that_has_averaged_it(tmp_path):
+def test_a_sum_that_a_release_has_averaged_goes_on_as_a_sum_with_one_warning(tmp_path, capsys):
     checkpoint = {"folder": str(tmp_path), "every_steps": STEPS, "resume": "auto"}
     train(network(), ROWS, nn.MSELoss(reduction="sum"), checkpoint=checkpoint)
     (manifest,) = tmp_path.rglob(MANIFEST_FILE)
     manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {REVISION_KEY: REVISION_0_6}))
-    with pytest.raises(ConfigError, match="has trained this loss as a mean"):
-        train(network(), ROWS, nn.MSELoss(reduction="sum"), checkpoint=checkpoint, steps=2 * STEPS)
+    losses = train(network(), ROWS, nn.MSELoss(reduction="sum"), checkpoint=checkpoint, steps=2 * STEPS)
+    assert losses == train(network(), ROWS, nn.MSELoss(reduction="sum"), steps=2 * STEPS)
+    assert capsys.readouterr().err.count("is of an earlier release") == 1
 
 
 def own_sum(output, targets):
@@ -149,3 +150,21 @@ def test_a_model_in_eval_trains_without_dropout(by_handle):
     losses = train(net, ROWS, nn.MSELoss(), before=lambda model: (model if by_handle else net).eval())
     assert losses == in_torch(plain, ROWS, nn.MSELoss())
     check_weights(net, plain)
+
+
+def test_an_error_without_a_launcher_saves_the_last_step(tmp_path, monkeypatch):
+    monkeypatch.setenv("ELASWAVE_RUNS", str(tmp_path))
+    divisors = [0, 1]
+    with pytest.raises(ZeroDivisionError):
+        train(network(), ROWS, nn.MSELoss(), in_step=lambda: 1 / divisors.pop())
+    assert [path.parent.name for path in tmp_path.rglob(MANIFEST_FILE)] == ["step-00000001"]
+
+
+def test_a_checkpoint_whose_variables_cannot_be_read_resumes_only_if_they_may_be_lost(tmp_path, monkeypatch):
+    checkpoint = {"folder": str(tmp_path), "every_steps": STEPS, "resume": "auto"}
+    train(network(), ROWS, nn.MSELoss(), checkpoint=checkpoint)
+    torch.save(None, next(tmp_path.rglob("variables.pt")))
+    with pytest.raises(ConfigError, match="lacks the script's own variables"):
+        train(network(), ROWS, nn.MSELoss(), checkpoint=checkpoint, steps=2 * STEPS)
+    monkeypatch.setenv("ELASWAVE_SETTINGS", "--elasticity.may_lose='[\"*\"]'")
+    assert len(train(network(), ROWS, nn.MSELoss(), checkpoint=checkpoint, steps=2 * STEPS)) == STEPS

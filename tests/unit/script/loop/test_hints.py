@@ -13,7 +13,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NumericsError
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.gradients.saved_scales import take_scales, with_scales
 
 
@@ -127,19 +128,39 @@ def test_a_rule_that_cannot_hold_is_refused(rules, told):
         centered(rules)
 
 
-@pytest.mark.parametrize("guards", [False, True])
-def test_weights_that_become_nan_are_told(guards, capsys):
-    model = nn.Linear(1, 1)
+def meet_nan(steps, *, guards=False, **checkpoint):
+    """Train so many steps, of which the second has a NaN, and return the model."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(1, 1), nn.BatchNorm1d(1))
     optimizer = torch.optim.SGD(model.parameters())
-    with joined(model, optimizer) as job:
-        for step in job.steps(DataLoader(torch.tensor([[1.0], [torch.nan], [1.0], [1.0]]))):
+    with ew.join(ew.Config(checkpoint=checkpoint, run={"progress": False})) as job:
+        job.keep(model, optimizer)
+        for step in job.steps(DataLoader(torch.tensor([1, 2, torch.nan, 4, 5, 6, 7, 8])[:, None], 2), steps=steps):
             for x in step:
-                model(x).sum().backward()
+                model(x).square().sum().backward()
             if nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite() or not guards:
                 optimizer.step()
-                optimizer.zero_grad()
-    lines = capsys.readouterr().err.splitlines()
-    assert ["weight is nan or infinite after step 2" in line for line in lines] == [True] * (not guards)
+            optimizer.zero_grad()
+    return model
+
+
+def test_a_nan_ends_a_process_without_a_launcher_with_its_last_good_step(tmp_path, monkeypatch):
+    monkeypatch.setenv("ELASWAVE_RUNS", str(tmp_path))
+    with pytest.raises(NumericsError, match="step 2 has a gradient that is nan"):
+        meet_nan(4)
+    (saved,) = tmp_path.glob("*/last/step-00000001")
+    torch.testing.assert_close(meet_nan(1, resume=str(saved)).state_dict(), meet_nan(1).state_dict(), rtol=0, atol=0)
+
+
+def test_a_script_may_skip_the_step_of_a_nan():
+    assert meet_nan(2, guards=True)[0].weight.isfinite()
+
+
+def test_an_unedited_script_trains_on_with_a_nan_and_keeps_its_good_checkpoints(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(this_worker, "is_unedited", True)
+    meet_nan(4, folder=str(tmp_path), every_steps=1, keep=1)
+    assert "weight is nan or infinite after step 2" in capsys.readouterr().err
+    assert (tmp_path / "step-00000001").is_dir()
 
 
 def test_a_checkpoint_of_the_script_goes_on_with_the_same_bits_from_its_position(tmp_path, capsys):

@@ -13,7 +13,7 @@ from elaswave.config import ScriptState
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.variables.changes import Changes
-from elaswave.script.variables.losses import OF_MAIN, LargeValues, Suspects, refuse
+from elaswave.script.variables.losses import LOST, OF_MAIN, LargeValues, Suspects, refuse
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.own_values import OwnValues
 
@@ -116,7 +116,7 @@ def test_what_a_repeated_step_cannot_set_back_is_refused_on_every_worker():
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_an_unedited_script_falls_back_or_is_ended_only_for_a_certain_loss(is_late, monkeypatch, capsys):
+def test_an_unedited_script_falls_back_or_is_ended_only_after_a_failure(is_late, monkeypatch, capsys):
     monkeypatch.setattr(this_worker, "is_unedited", True)
     monkeypatch.setattr(this_worker, "steps_trained", 10_000 * is_late)
     monkeypatch.setattr(this_worker, "has_resumed", False)
@@ -124,4 +124,13 @@ def test_an_unedited_script_falls_back_or_is_ended_only_for_a_certain_loss(is_la
         refuse(OF_MAIN, ["late_average"], ())
     assert ("changes late_average" in capsys.readouterr().err) is is_late
     with pytest.raises(NotElastic):
-        refuse(OF_MAIN._replace(is_certain=True), ["late_average"], ())
+        refuse(LOST, ["late_average"], ())
+
+
+@pytest.mark.parametrize("may_lose", [(), ["best"]])
+def test_what_one_worker_has_lost_is_refused_on_each_unless_it_may_be_lost(may_lose):
+    lacking, other = (LargeValues(dict, may_lose, lost) for lost in ({"best"}, ()))
+    reports = [worker.report(Suspects({})) for worker in (lacking, other)]
+    for worker, of_all in ((other, reports), (lacking, reports), (lacking, [None])):
+        with nullcontext() if may_lose else pytest.raises(ConfigError, match="without the true best"):
+            worker.review(of_all, lambda row: [row, row])

@@ -38,6 +38,12 @@ def test_only_as_many_are_kept_as_wanted(tmp_path: Path) -> None:
     assert sorted(path for path in tmp_path.iterdir() if path.is_dir()) == folders[1:]
 
 
+def test_those_of_another_training_stay(tmp_path: Path) -> None:
+    of_other, _, newest = (written(tmp_path, step) for step in (1, 2, 3))
+    export.prune(newest, 1, lambda path: path != of_other)
+    assert sorted(path for path in tmp_path.iterdir() if path.is_dir()) == [of_other, newest]
+
+
 def test_a_training_that_is_repeated_in_a_folder_keeps_its_own(tmp_path: Path) -> None:
     for step in (8, 9, 1):
         newest = written(tmp_path, step)
