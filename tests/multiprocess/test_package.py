@@ -9,6 +9,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from support.matrix.jobs import JOBS, KILL
 
 ROOT = Path(__file__).parents[2]
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
@@ -22,6 +23,11 @@ for module in (fcntl, os, signal):
             if name in getattr(module, "__all__", ()):
                 module.__all__.remove(name)
 """
+WITHOUT_CHECKOUT = """
+import sys
+sys.meta_path[:] = [finder for finder in sys.meta_path if "editable" not in getattr(finder, "__module__", "")]
+"""
+"""An editable install would supply the deleted folders from the checkout."""
 
 
 @pytest.fixture(scope="module")
@@ -84,3 +90,32 @@ def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(
     assert (site / "elaswave/reports/page.css").read_text().strip() in (faulty / "report.html").read_text()
     assert json.loads(run(command, "report", "--json", faulty))["recoveries"]
     assert "rank" in run(command, "plan", "configs/train/gpt_tiny.toml", "--devices", "4", "--lose", "3")
+
+
+@pytest.fixture(scope="module")
+def product_alone(wheel, tmp_path_factory) -> Path:
+    """The installed wheel without the add-on and the lab."""
+    site = tmp_path_factory.mktemp("product_alone")
+    subprocess.run([*PIP, "install", "--no-deps", "--target", str(site), str(wheel)], check=True, timeout=110)
+    shutil.rmtree(site / "elaswave/integrations")
+    shutil.rmtree(site / "elaswave/lab")
+    (site / "sitecustomize.py").write_text(WITHOUT_CHECKOUT)
+    return site
+
+
+@pytest.mark.parametrize("engine", ["layers", "loop", "sharded"])
+def test_each_engine_survives_a_kill_without_the_add_on_and_the_lab(engine, product_alone, tmp_path):
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("ELASWAVE_")}
+    environment |= {"PYTHONPATH": f"{product_alone}{os.pathsep}{ROOT / 'tests'}", "COMPLETE_AT": "4"}
+
+    def run(*words) -> subprocess.CompletedProcess:
+        return subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=250)
+
+    assert "No module named" in run(sys.executable, "-c", "import elaswave.integrations").stderr
+    job, command = JOBS[engine], product_alone / "bin/elaswave"
+    (tmp_path / "kill.toml").write_text(KILL.format(3))
+    done = run(command, *job.words(f"--spares={int(job.awaits_replacement)}", "--faults=kill.toml"))
+    assert done.returncode == 0, done.stdout + done.stderr
+    report = json.loads(run(command, "report", "--json", "latest").stdout)
+    assert report["ok"]
+    assert len(report["recoveries"]) == 1
