@@ -69,17 +69,13 @@ def test_layers():
     check("lint-imports", "--no-cache")
 
 
-def test_no_file_of_the_core_or_the_loop_imports_in_a_circle():
-    graph = grimp.build_graph("elaswave", exclude_type_checking_imports=True, cache_dir=None)
-    modules = graph.find_descendants("elaswave.core") | graph.find_descendants("elaswave.script.loop")
-    imports = [(module, imported) for module in modules for imported in graph.find_modules_directly_imported_by(module)]
-    assert [chain for module, imported in imports if (chain := graph.find_shortest_chain(imported, module))] == []
-
-
-def test_no_file_of_the_pipeline_imports_in_a_circle_even_for_types():
+def test_no_file_imports_in_a_circle_even_for_types_or_by_name():
+    """import-linter can't tell this: its contract for circles is about packages, and ours leaves types out."""
     graph = grimp.build_graph("elaswave", cache_dir=None)
-    modules = graph.find_descendants("elaswave.engines.pipeline")
-    imports = {module: graph.find_modules_directly_imported_by(module) & modules for module in modules}
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    for path in MODULES:
+        module = name_of(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        imports[module] |= {*re.findall(r'import_module\("(elaswave[\w.]*)"\)', path.read_text())} - {module}
     TopologicalSorter(imports).prepare()  # raises CycleError, which names the files
 
 
