@@ -4,6 +4,7 @@ Each Python process of the command imports a copy of this file as `sitecustomize
 without elaswave, so only the standard library is imported at the top.
 """
 
+import functools
 import importlib
 import importlib.util
 import json
@@ -44,7 +45,7 @@ def _install(plan: dict) -> None:
             report(plan, other_python=sys.executable)
 
     if os.path.realpath(sys.prefix) == plan["prefix"]:
-        importlib.import_module("elaswave.integrations.trial.toolkit_start").install(plan)
+        importlib.import_module("elaswave.integrations.trial.toolkit_start").install(functools.partial(report, plan))
     else:
         sys.addaudithook(refuse_torch)
 

@@ -5,12 +5,11 @@ Importing this module must not import torch.
 
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from elaswave.base.patches import Patch
-from elaswave.integrations.trial.site_hook import report
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker.import_hooks import AfterImport
 
@@ -41,12 +40,12 @@ class Start:
     other_python: str = ""  # of another environment, which has imported torch
 
 
-def install(plan: dict[str, Any]) -> None:
+def install(report: Callable[..., None]) -> None:
     """Make this process report its `Start` and stop, when it calls torchrun or begins to train."""
     own_start = Start(words=_own_words(), environment=dict(os.environ), folder=os.getcwd())
 
     def train(*_: object, **__: object) -> None:
-        report(plan, **asdict(own_start))
+        report(**asdict(own_start))
 
     def launch_agent(config: Any, entrypoint: Any, arguments: Sequence[Any], *_: object, **__: object) -> None:
         """Report what the command has given to torchrun, in place of starting its workers."""
@@ -58,7 +57,7 @@ def install(plan: dict[str, Any]) -> None:
             workers=config.nproc_per_node,
             other_backend="" if is_standalone or config.rdzv_backend == "elaswave" else config.rdzv_backend,
         )
-        report(plan, **asdict(start))
+        report(**asdict(start))
 
     def patch(name: str) -> None:
         """Replace torchrun's launch, or hook torch's backward pass and optimizers, once `name` is imported."""
