@@ -22,9 +22,9 @@ from typing import NamedTuple
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_json
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
-from elaswave.core.collective_backend import gather_json
 from elaswave.core.identity import script_digest, versions
 from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError, WorkersDiffer

@@ -6,7 +6,7 @@ No survivor has run what the script sets up under `if job.is_main:`.
 
 from contextlib import suppress
 
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.core.ending import note_left_out, save_step
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover

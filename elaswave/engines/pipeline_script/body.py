@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 from elaswave.base import omissions
+from elaswave.communicator.reports import gather_json
 from elaswave.core import ending
-from elaswave.core.collective_backend import gather_json
 from elaswave.core.loop_body import LoopBody
 from elaswave.core.main_worker import restart_with_main_worker, try_restart
 from elaswave.core.member import Member

@@ -15,10 +15,10 @@ from elaswave.base.device_copies import fetch
 from elaswave.base.log import log
 from elaswave.base.tensor_blocks import TensorBlock
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_json, gather_rows
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, find_undamaged
-from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.integrations.deepspeed.state import (

@@ -15,9 +15,9 @@ from typing import Any
 from elaswave.base.profiler import profiled
 from elaswave.base.topology import View
 from elaswave.communicator.channel import GroupSpec
+from elaswave.communicator.reports import gather_json
 from elaswave.config import Config, Denormals
 from elaswave.core import speeds
-from elaswave.core.collective_backend import gather_json
 from elaswave.core.cost_model import CostReport, slowdowns
 from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
 from elaswave.core.ending import is_training, leave_with_block, leaves_good_state

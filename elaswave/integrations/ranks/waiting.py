@@ -20,7 +20,7 @@ from operator import itemgetter
 from typing import Any, NoReturn
 
 from elaswave.base.log import worker_log
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.core.ending import exit_status, let_leave, note_left_out
 from elaswave.core.waiting import WaitStatus, poll_peers, wait_alone
 from elaswave.errors import PeerLost

@@ -15,7 +15,7 @@ from typing import Any
 
 from elaswave.base.device import CPU
 from elaswave.base.user_code import is_of_product
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.core.replacements import PATIENCE
 from elaswave.engines.sharded.core import EngineComponent
 from elaswave.engines.sharded.snapshots.flat_shards import buffer_bytes

@@ -28,7 +28,7 @@ from typing import NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.base.topology import View
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.errors import LaunchError
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.successor import NO_SUCCESSOR

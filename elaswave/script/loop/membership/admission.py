@@ -17,8 +17,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.plugins import add_on_part
 from elaswave.communicator import tree
 from elaswave.communicator.inbox import PendingMessage
+from elaswave.communicator.reports import gather_json
 from elaswave.config import Denormals
-from elaswave.core.collective_backend import gather_json
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.recovery import report_recovery
 from elaswave.errors import DeadlineExceeded, Differs, PeerLost

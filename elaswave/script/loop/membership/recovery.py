@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from elaswave.core.collective_backend import gather_json
+from elaswave.communicator.reports import gather_json
 from elaswave.core.step import report_holders
 from elaswave.errors import Unrecoverable
 from elaswave.launch.worker.status import this_worker

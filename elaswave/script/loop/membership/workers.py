@@ -14,8 +14,8 @@ import torch
 from elaswave.base.grouping import grouped
 from elaswave.base.topology import View, failure_domains
 from elaswave.communicator.group import Group
-from elaswave.communicator.reports import Reports, Summary, TopicsDiffer, exchange
-from elaswave.core.collective_backend import CollectiveBackend, gather_json
+from elaswave.communicator.reports import Reports, Summary, TopicsDiffer, exchange, gather_json
+from elaswave.core.collective_backend import CollectiveBackend
 from elaswave.core.member import Member
 from elaswave.core.recovery import LOST, recover
 from elaswave.core.restart import Restart
