@@ -113,7 +113,8 @@ def test_a_loaded_model_survives_the_failure_of_a_stage(
         history = job.wait()
         assert set(re.findall(r"weights \S+", job.log())) == {*weights}
     assert digests(history) == reference
-    assert (len(reference), len(history.faults)) == (6, 3)
+    assert len(reference) == 6
+    assert len(history.faults) == 3
 
 
 @pytest.mark.slow

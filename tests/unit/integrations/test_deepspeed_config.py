@@ -69,8 +69,12 @@ def test_the_trainer_gets_the_same_settings():
         "steps_per_print": 10,
     }
     config = load(None, overrides_for(settings, BATCH))
-    assert (config.training.train_batch_size, config.training.clip_norm, config.training.precision) == (12, 0.5, "bf16")
-    assert (config.optimizer.lr, config.optimizer.beta2, config.optimizer.decay) == (0.01, 0.999, "all")
+    assert config.training.train_batch_size == 12
+    assert config.training.clip_norm == 0.5
+    assert config.training.precision == "bf16"
+    assert config.optimizer.lr == 0.01
+    assert config.optimizer.beta2 == 0.999
+    assert config.optimizer.decay == "all"
     assert config.optimizer.scheduler == "deepspeed.runtime.lr_schedules:WarmupLR"
     assert config.optimizer.scheduler_options == {"warmup_num_steps": 5}
     assert config.parallelism.stages == 2
