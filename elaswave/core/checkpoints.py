@@ -33,7 +33,7 @@ from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, parent_of_runs, utc_stamp
-from elaswave.state.checkpoint import folders, migrate
+from elaswave.state.checkpoint import folders, migrate, pruning
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, changed_code, read_manifest
@@ -94,7 +94,7 @@ class Checkpoints(CheckpointWriter):
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False
-        self.format = Format(folders.newest_of_run, folders.prune, _code_in_manifest, has_manifests=True)
+        self.format = Format(folders.newest_of_run, pruning.prune, _code_in_manifest, has_manifests=True)
         self.of_script = CheckpointWriter(recorder)
         self.origin: Path | None = None
         self.origin_step = 0
@@ -228,7 +228,7 @@ class Checkpoints(CheckpointWriter):
             self._refuse_edit(changed, origin, Command.of_this_job().allowing("script"))
         elif self.format.has_manifests and self._run_folder is not None and not config.folder:
             with sandbox_hooks.active.outside_of_sandbox(), contextlib.suppress(OSError):
-                folders.take_over(origin, self._run_folder)
+                pruning.take_over(origin, self._run_folder)
 
     def _check_start_over(self) -> None:
         """Raise ConfigError if `auto` has passed over the run before for an edit, or as it searches another folder."""
@@ -298,8 +298,8 @@ class Checkpoints(CheckpointWriter):
         config = self._config
         self._keeps_older = is_on and config.num_older > 0 and self.are_on
         if self._keeps_older:
-            is_spared = partial(folders.is_milestone, every_steps=config.every_steps, count=config.num_older)
-            self.format = self.format._replace(prune=partial(folders.prune, stays=is_spared))
+            is_spared = partial(pruning.is_milestone, every_steps=config.every_steps, count=config.num_older)
+            self.format = self.format._replace(prune=partial(pruning.prune, stays=is_spared))
 
     def keep_all(self) -> None:
         """Delete no checkpoint from now on, as later ones may be worse."""
@@ -316,7 +316,7 @@ class Checkpoints(CheckpointWriter):
         with contextlib.suppress(OSError):
             folders.remove_unfinished(self.folder)
             if self._keeps_older and (newest := self.newest()) is not None:
-                folders.prune(newest, self._config.keep)
+                pruning.prune(newest, self._config.keep)
 
     def remove_after(self, step: int) -> None:
         """Delete this run's checkpoints of later steps, which may be corrupted."""

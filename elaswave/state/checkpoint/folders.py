@@ -1,4 +1,4 @@
-"""Folders of checkpoints: written under a temporary name, renamed when complete; only the newest few are kept.
+"""Folders of checkpoints: written under a temporary name, renamed when complete, and found again.
 
 A name that begins with a dot is never a checkpoint: `.step-00000040.<attempt>` is being written, by workers of one job
 with one state, and `.gone-...` is being deleted. So whenever a process is killed, each `step-...` is complete. One that
@@ -6,7 +6,7 @@ gives way to another of its name is `<name>.replaced-...` until that is complete
 Where folders can't be renamed, `uploads` writes in place, and only a folder with a manifest is complete.
 
 Every checkpoint has the name of the run that wrote it, and the newest is the one with the largest step of the run that
-began last. Pruning deletes those of another run only if the new checkpoint continues their training.
+began last.
 
 ## Limits (checkpoints): A framework's save that is interrupted
 
@@ -136,7 +136,6 @@ def temporary_folder() -> Iterator[Path]:
 
 SUBFOLDER = "checkpoints"  # subfolder of a run folder
 LAST_SUBFOLDER = "last"  # has the last step of a run without checkpoints
-CONTINUES_FILE = "continues"  # in a run folder: names the earlier run whose checkpoints this one prunes with its own
 
 AUTO = "auto"  # value of `checkpoint.resume`: resume from the newest checkpoint of this job, if there is one
 
@@ -181,10 +180,10 @@ def _replaced_by(final: Path) -> list[Path]:
 
 def list_checkpoints(parent: Path, run: str | None = None) -> list[Path]:
     """Return the complete checkpoints in a folder, oldest first; if a run is named, only those that it has written."""
-    return [path for path, writer in _runs_by_checkpoint(parent)[0].items() if run in (None, writer)]
+    return [path for path, writer in runs_by_checkpoint(parent)[0].items() if run in (None, writer)]
 
 
-def _runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path]]:
+def runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path]]:
     """Return the run that wrote each complete checkpoint, oldest first, and the checkpoints without a manifest."""
     if is_remote(parent):
         manifests = remote.read_in_each(parent, _COMPLETE, MANIFEST_FILE)
@@ -194,7 +193,7 @@ def _runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path
         paths = [path for path in parent.iterdir() if _COMPLETE.fullmatch(path.name)] if parent.is_dir() else []
         runs = {path: run_of(path) for path in paths if (path / MANIFEST_FILE).is_file()}
     incomplete = [path for path in paths if path not in runs]
-    return dict(sorted(runs.items(), key=lambda item: (_run_order(item[1]), step_of(item[0])))), incomplete
+    return dict(sorted(runs.items(), key=lambda item: (run_order(item[1]), step_of(item[0])))), incomplete
 
 
 def newest_of_run(parent: Path, run: str | None) -> Path | None:
@@ -215,7 +214,7 @@ def _list_of_training(parent: Path, number: int) -> list[Path]:
     if not number:
         return checkpoints
     before = list_checkpoints(of_training(parent, number - 1))
-    if not checkpoints or _run_order(run_of(before[-1]) if before else "") > _run_order(run_of(checkpoints[-1])):
+    if not checkpoints or run_order(run_of(before[-1]) if before else "") > run_order(run_of(checkpoints[-1])):
         return []
     return checkpoints
 
@@ -258,7 +257,7 @@ def _newest_undamaged(
     return None
 
 
-def _run_order(run: str | None) -> tuple[str, int, str]:
+def run_order(run: str | None) -> tuple[str, int, str]:
     """Return a key that sorts names of runs by their start.
 
     Other names come first. A damaged checkpoint comes last, to be noticed.
@@ -321,7 +320,7 @@ def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
         return []
     paths = run_folder.resolve().parent.iterdir()
     runs = [path for path in paths if RUN_NAME.fullmatch(path.name) and path.is_dir() and not path.is_symlink()]
-    earlier = [(order, run) for run in runs if (order := _run_order(run.name)) < _run_order(run_folder.name)]
+    earlier = [(order, run) for run in runs if (order := run_order(run.name)) < run_order(run_folder.name)]
     return [run for _, run in sorted(earlier, reverse=True) if not same_name or is_same_job(run, run_folder)]
 
 
@@ -463,73 +462,12 @@ def remove_replaced(final: Path) -> None:
         remove(aside)
 
 
-def is_milestone(step: int, newest: int, every_steps: int, count: int) -> bool:
-    """Return whether pruning spares the checkpoint of `step` as one of `count` older ones at doubling distances.
-
-    They are 2 to 3 intervals of `every_steps` older than the `newest` step, 4 to 7, and so on.
-    """
-    number, rest = divmod(step, every_steps)
-    level = min(number & -number, 1 << count)  # the largest power of two that divides its number
-    return not rest and count > 0 and newest // every_steps - number < 2 * level
-
-
-def take_over(origin: Path, run_folder: Path) -> None:
-    """Let a run prune the checkpoints of the earlier run in which `auto` has found its `origin`, as after a requeue.
-
-    That run must have had `auto`, too; otherwise it is no earlier start of the same job.
-    """
-    remove_unfinished(origin.parent)
-    if read_manifest(origin).setting("checkpoint", "resume") == AUTO:
-        write_file(run_folder / CONTINUES_FILE, origin.parent.parent.name)
-
-
-def _taken_over(run_folder: Path) -> list[Path]:
-    """Return the checkpoints of the earlier runs that a run continues, oldest first; see `take_over`."""
-    checkpoints = list[Path]()
-    with contextlib.suppress(OSError, ValueError):
-        while True:
-            earlier = run_folder.with_name((run_folder / CONTINUES_FILE).read_text())
-            if _run_order(earlier.name) >= _run_order(run_folder.name) or not (left := in_run_folder(earlier)):
-                break
-            checkpoints[:0] = left
-            run_folder = earlier
-    return checkpoints
-
-
-def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda step, newest: False) -> None:
-    """Delete all but the newest `keep` checkpoints of the training that has just `written` one, and unfinished ones.
-
-    `stays`, given a checkpoint's step and the newest one, spares further ones. Later steps always stay: the writer may
-    have been suspended, while the job has continued without it.
-    """
-    parent = written.parent
-    runs = _runs_by_checkpoint(parent)[0]
-    if written not in runs:  # it is being replaced, or was pruned by a later one
-        return
-    newest = step_of(written)
-    taken_over = _taken_over(parent.parent) if parent.name in (SUBFOLDER, LAST_SUBFOLDER) else []
-    older = sorted((path for path in [*taken_over, *runs] if step_of(path) < newest), key=step_of)
-    for old in [*older, written][:-keep]:
-        is_own = runs.get(old) == runs[written] is not None
-        if not stays(step_of(old), newest) and (is_own or _continues(written, old)):
-            remove(old)
-    remove_unfinished(parent, before=newest)
-
-
-def _continues(newer: Path, older: Path) -> bool:
-    """Return whether two checkpoints are known to be of one training."""
-    try:
-        return read_manifest(newer).continues(read_manifest(older))
-    except ConfigError:
-        return False
-
-
 def remove_unfinished(parent: Path, before: float = math.inf) -> None:
     """Delete what interrupted saves of the steps `before` one, and interrupted deletions, have left in a folder."""
     if not is_remote(parent) and not parent.is_dir():
         return
     if not storage.renames(parent):
-        complete, incomplete = _runs_by_checkpoint(parent)
+        complete, incomplete = runs_by_checkpoint(parent)
         for path in incomplete:
             if step_of(path) < before:
                 remove(path)

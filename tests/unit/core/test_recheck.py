@@ -15,7 +15,7 @@ from elaswave.core.recheck.search import Search
 from elaswave.core.recheck.verdict import Cause, Divergence, Verdict, judge
 from elaswave.faults.kinds import Wrong
 from elaswave.faults.wrong_results import set_faults
-from elaswave.state.checkpoint.folders import is_milestone
+from elaswave.state.checkpoint.pruning import is_milestone
 from elaswave.state.numerics.digests import digest_of_all
 
 

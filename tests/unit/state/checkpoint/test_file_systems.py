@@ -20,7 +20,7 @@ from elaswave.core.folder_trial import Finding, judge, marks_to_see
 from elaswave.core.joining import SoloClient
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface import updates
-from elaswave.state.checkpoint import export, folders, kept_file, lease, storage
+from elaswave.state.checkpoint import export, folders, kept_file, lease, pruning, storage
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.lease import RECORDS_FOLDER, Lease, NotOwner, Timing
 from elaswave.state.checkpoint.storage import Abilities
@@ -49,7 +49,7 @@ def save(kind: str, parent: Path, step: int, run: str = "") -> None:
             write(parent, index, step, keep=2, manifest=manifest, writers=run)
     elif kind == "whole":
         outcome = kept_file.write({"run": run}, replace(manifest, num_parts=0), folders.path_of_step(parent, step))
-        folders.prune(outcome.path, keep=2)
+        pruning.prune(outcome.path, keep=2)
     else:
         unfinished = export.unfinished_path(parent, step)
         for name, start, stop in SPANS:

@@ -13,7 +13,7 @@ from elaswave.base import files
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.run import run_folder
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, pruning
 from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE, Manifest, check_manifest, read_manifest
 
 
@@ -63,7 +63,7 @@ def test_old_and_unfinished_ones_go_and_newer_unfinished_ones_stay(tmp_path: Pat
     made(tmp_path, 2, 4, 6)
     for step, epoch in ((3, 1), (8, 2)):
         folders.unfinished_path(tmp_path, step, epoch).mkdir()
-    folders.prune(folders.path_of_step(tmp_path, 6), keep=2)
+    pruning.prune(folders.path_of_step(tmp_path, 6), keep=2)
     assert sorted(path.name for path in tmp_path.iterdir()) == [".step-00000008.2", "step-00000004", "step-00000006"]
 
 
@@ -77,7 +77,7 @@ def test_a_run_prunes_the_training_that_it_continues(tmp_path: Path, before: str
     made(tmp_path, 10, 20, run=before)
     for step, kept in ((30, [20, 30]), (40, [30, 40])):
         made(tmp_path, step, run="20260101-000005-a", script="a")
-        folders.prune(folders.path_of_step(tmp_path, step), keep=2)
+        pruning.prune(folders.path_of_step(tmp_path, step), keep=2)
         assert steps_in(tmp_path) == kept
 
 
@@ -89,7 +89,7 @@ def test_a_run_prunes_the_training_that_it_continues(tmp_path: Path, before: str
 def test_no_other_checkpoint_is_pruned(tmp_path: Path, step: int, other: dict):
     made(tmp_path, step, run="20260101-000000-a", **other)
     made(tmp_path, 20, 30, run="20260102-000000-a", script="a")
-    folders.prune(folders.path_of_step(tmp_path, 30), keep=1)
+    pruning.prune(folders.path_of_step(tmp_path, 30), keep=1)
     assert steps_in(tmp_path) == [step, 30]
 
 
@@ -100,23 +100,23 @@ def test_a_requeued_job_prunes_in_the_folders_of_its_earlier_starts(tmp_path: Pa
         run = tmp_path / f"2026010{day}-000000-a"
         run.mkdir()
         if origin := folders.find_resumable(from_mapping({}), run, lambda _: ""):
-            folders.take_over(origin, run)
+            pruning.take_over(origin, run)
             assert not [*tmp_path.rglob(".step-*")], "what a kill has left"
         made(run / subfolder, 10 * day, run=run.name, config={"checkpoint": {"resume": "auto" if origin else resume}})
         folders.unfinished_path(run / subfolder, 10 * day + 5, "a").mkdir()
-        folders.prune(folders.path_of_step(run / subfolder, 10 * day), keep=2)
+        pruning.prune(folders.path_of_step(run / subfolder, 10 * day), keep=2)
     assert sorted(map(folders.step_of, tmp_path.glob("*/*/step-*"))) == kept
 
 
 def test_older_checkpoints_can_be_spared(tmp_path: Path):
     made(tmp_path, 20, 30, 40)
-    folders.prune(folders.path_of_step(tmp_path, 40), keep=1, stays=lambda step, newest: step <= newest // 2)
+    pruning.prune(folders.path_of_step(tmp_path, 40), keep=1, stays=lambda step, newest: step <= newest // 2)
     assert steps_in(tmp_path) == [20, 40]
 
 
 def test_a_writer_that_was_left_behind_deletes_no_later_checkpoint(tmp_path: Path):
     made(tmp_path, 10, 20, 30)
-    folders.prune(folders.path_of_step(tmp_path, 20), keep=1)
+    pruning.prune(folders.path_of_step(tmp_path, 20), keep=1)
     assert steps_in(tmp_path) == [20, 30]
 
 
@@ -442,7 +442,7 @@ def test_an_unfinished_one_of_the_same_step_and_other_folders_are_not_pruned(tmp
     made(tmp_path, 4)
     for name in (folders.unfinished_path(tmp_path, 4, 9).name, ".gone-step-00000002-7", "notes"):
         (tmp_path / name).mkdir()
-    folders.prune(folders.path_of_step(tmp_path, 4), keep=1)
+    pruning.prune(folders.path_of_step(tmp_path, 4), keep=1)
     assert sorted(path.name for path in tmp_path.iterdir()) == [".step-00000004.9", "notes", "step-00000004"]
 
 
@@ -484,7 +484,7 @@ def test_a_digest_has_hexadecimal_digits_only(tmp_path: Path):
 def test_remains_that_cannot_be_deleted_stop_no_job(tmp_path: Path):
     made(tmp_path, 4)
     (tmp_path / ".gone-file").touch()
-    folders.prune(folders.path_of_step(tmp_path, 4), keep=1)
+    pruning.prune(folders.path_of_step(tmp_path, 4), keep=1)
     assert steps_in(tmp_path) == [4]
 
 
@@ -492,7 +492,7 @@ def test_at_a_url_older_remains_go_and_kept_or_newer_folders_stay(tmp_path: Path
     parent = made(folders.parse_path(f"memory://{tmp_path}"), 2, 4, 6)
     for step in (3, 8):
         folders.write_file(folders.path_of_step(parent, step) / "part", "unfinished")
-    folders.prune(folders.path_of_step(parent, 6), keep=2)
+    pruning.prune(folders.path_of_step(parent, 6), keep=2)
     assert sorted(folders.step_of(path) for path in parent.iterdir()) == [4, 6, 8]
     assert folders.newest_by_pointer(parent, "latest", lambda _: True) is None
 
@@ -526,7 +526,7 @@ def test_steps_are_in_the_order_of_their_numbers_beyond_eight_digits(tmp_path: P
 @pytest.mark.parametrize(("count", "milestones"), [(0, []), (1, [40, 50, 60])])
 def test_older_checkpoints_stay_only_if_some_are_wanted(count, milestones):
     steps = range(10, 70, 10)
-    assert [step for step in steps if folders.is_milestone(step, 69, 10, count)] == milestones
+    assert [step for step in steps if pruning.is_milestone(step, 69, 10, count)] == milestones
 
 
 @pytest.mark.parametrize("by_torchrun", [False, True])

@@ -17,7 +17,7 @@ from support.checkpoint_parts import SPANS, part_of
 from support.lazy import Lazy, needs
 
 from elaswave.integrations.interface import updates
-from elaswave.state.checkpoint import export, folders, kept_file, tensors
+from elaswave.state.checkpoint import export, folders, kept_file, pruning, tensors
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import read_manifest
 
@@ -91,10 +91,10 @@ def writers(kind: str, parent: Path, run: int, step: int, rng: random.Random) ->
             files={folders.KEPT_FILE: partial(torch.save, {"run": run})},
         )
         if tensors.write(part, {"master": state_of(run)[slice(*ranges[index])]}, final).path:
-            folders.prune(final, keep=1)
+            pruning.prune(final, keep=1)
 
     def write_whole() -> None:
-        folders.prune(kept_file.write({"run": run}, manifest, final).path, keep=1)
+        pruning.prune(kept_file.write({"run": run}, manifest, final).path, keep=1)
 
     def write_universal() -> None:
         unfinished = export.unfinished_path(parent, step)

@@ -11,7 +11,7 @@ from support.checkpoint_parts import check_whole, part_of, slot, write
 
 from elaswave.core import ownership
 from elaswave.core.joining import SoloClient
-from elaswave.state.checkpoint import folders, kept_file, lease, tensors
+from elaswave.state.checkpoint import folders, kept_file, lease, pruning, tensors
 from elaswave.state.checkpoint.lease import RECORDS_FOLDER, Lease, NotOwner, Timing
 
 
@@ -70,7 +70,7 @@ def test_a_superseded_job_publishes_and_deletes_nothing_also_after_its_successor
         for action in (
             lambda: tensors.write(last_part, slot(1, 3).tensors, folders.path_of_step(parent, 3)),
             lambda: kept_file.write({}, part_of(0, 2).manifest, newest),
-            lambda: folders.prune(newest, keep=1),
+            lambda: pruning.prune(newest, keep=1),
             worker.renew,
         ):
             with pytest.raises(NotOwner, match=r"has taken over.*run of b"):

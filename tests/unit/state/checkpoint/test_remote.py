@@ -6,7 +6,7 @@ from support.checkpoint_parts import check_whole, checkpoints_in, part_of, write
 
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint import folders, kept_file, pruning
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.checkpoint.remote import StoreError
@@ -72,7 +72,7 @@ def test_an_unreachable_store_is_neither_empty_nor_damaged(failing, tmp_path, mo
             patch.setattr(type(parent.fs), method, unreachable)
         for action in (
             lambda: folders.find_resumable(config, None, lambda _: ""),
-            lambda: folders.prune(newest, keep=2),
+            lambda: pruning.prune(newest, keep=2),
             lambda: report_damage(newest),
         ):
             with pytest.raises(StoreError, match="cannot be read: RuntimeError: no connection"):

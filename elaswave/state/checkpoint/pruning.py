@@ -1,0 +1,86 @@
+"""Decides which checkpoints are deleted once a newer one is complete.
+
+Those of another run go only if the new checkpoint continues their training.
+"""
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint.folders import (
+    AUTO,
+    LAST_SUBFOLDER,
+    SUBFOLDER,
+    in_run_folder,
+    remove,
+    remove_unfinished,
+    run_order,
+    runs_by_checkpoint,
+    step_of,
+    write_file,
+)
+from elaswave.state.checkpoint.manifests import read_manifest
+
+CONTINUES_FILE = "continues"  # in a run folder: names the earlier run whose checkpoints this one prunes with its own
+
+
+def is_milestone(step: int, newest: int, every_steps: int, count: int) -> bool:
+    """Return whether pruning spares the checkpoint of `step` as one of `count` older ones at doubling distances.
+
+    They are 2 to 3 intervals of `every_steps` older than the `newest` step, 4 to 7, and so on.
+    """
+    number, rest = divmod(step, every_steps)
+    level = min(number & -number, 1 << count)  # the largest power of two that divides its number
+    return not rest and count > 0 and newest // every_steps - number < 2 * level
+
+
+def take_over(origin: Path, run_folder: Path) -> None:
+    """Let a run prune the checkpoints of the earlier run in which `auto` has found its `origin`, as after a requeue.
+
+    That run must have had `auto`, too; otherwise it is no earlier start of the same job.
+    """
+    remove_unfinished(origin.parent)
+    if read_manifest(origin).setting("checkpoint", "resume") == AUTO:
+        write_file(run_folder / CONTINUES_FILE, origin.parent.parent.name)
+
+
+def _taken_over(run_folder: Path) -> list[Path]:
+    """Return the checkpoints of the earlier runs that a run continues, oldest first; see `take_over`."""
+    checkpoints = list[Path]()
+    with contextlib.suppress(OSError, ValueError):
+        while True:
+            earlier = run_folder.with_name((run_folder / CONTINUES_FILE).read_text())
+            if run_order(earlier.name) >= run_order(run_folder.name) or not (left := in_run_folder(earlier)):
+                break
+            checkpoints[:0] = left
+            run_folder = earlier
+    return checkpoints
+
+
+def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda step, newest: False) -> None:
+    """Delete all but the newest `keep` checkpoints of the training that has just `written` one, and unfinished ones.
+
+    `stays`, given a checkpoint's step and the newest one, spares further ones. Later steps always stay: the writer may
+    have been suspended, while the job has continued without it.
+    """
+    parent = written.parent
+    runs = runs_by_checkpoint(parent)[0]
+    if written not in runs:  # it is being replaced, or was pruned by a later one
+        return
+    newest = step_of(written)
+    taken_over = _taken_over(parent.parent) if parent.name in (SUBFOLDER, LAST_SUBFOLDER) else []
+    older = sorted((path for path in [*taken_over, *runs] if step_of(path) < newest), key=step_of)
+    for old in [*older, written][:-keep]:
+        is_own = runs.get(old) == runs[written] is not None
+        if not stays(step_of(old), newest) and (is_own or _continues(written, old)):
+            remove(old)
+    remove_unfinished(parent, before=newest)
+
+
+def _continues(newer: Path, older: Path) -> bool:
+    """Return whether two checkpoints are known to be of one training."""
+    try:
+        return read_manifest(newer).continues(read_manifest(older))
+    except ConfigError:
+        return False
