@@ -119,10 +119,10 @@ def _a_test_leaves_the_environment_as_it_was() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _every_test_is_a_script_of_its_own() -> Iterator[None]:
-    """A job may end with the training of layers; the next test of this process may train again."""
+    """A process's status outlasts its trainings: whether it has finished, resumed, or joined late."""
     yield
-    if known := sys.modules.get("elaswave.launch.worker.exit_report"):
-        known.this_worker.has_finished = False
+    if status := sys.modules.get("elaswave.launch.worker.status"):
+        status.this_worker.__init__()
 
 
 @pytest.fixture(autouse=True)

@@ -104,8 +104,8 @@ class Logger(Protocol):
     def log(self, data: dict[str, Any], step: int | None = None) -> Any: ...
 
 
-created_loggers = list[object]()
-"""What the functions for loggers have returned here. Another worker creates its own, so a failure loses none."""
+job_loggers = list[object]()
+"""The loggers that this process was given, or has created. Another worker has its own, so a failure loses none."""
 
 
 class LoggerSink:
@@ -119,6 +119,8 @@ class LoggerSink:
         # A logger's class has `log`, too, but must be called like any other factory.
         ready = isinstance(logger, Logger) and not isinstance(logger, type)
         self._create_logger: Callable[[], Any] = (lambda: logger) if ready else logger  # type: ignore[assignment]
+        if ready:
+            job_loggers.append(logger)
         self._logging_worker = LoggingWorker()
         self._logger: Any = None
 
@@ -137,7 +139,7 @@ class LoggerSink:
             return
         if self._logger is None:
             self._logger = self._create_logger()
-            created_loggers.append(self._logger)
+            job_loggers.append(self._logger)
         self._logger.log(values, step=event["step"])
 
     def close(self) -> None:

@@ -20,7 +20,7 @@ from elaswave.config import ScriptState
 from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.status import this_worker
-from elaswave.reports.sinks import created_loggers
+from elaswave.reports.sinks import job_loggers
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
@@ -224,9 +224,11 @@ class Changes:
         of_process = set[str]()
         for change in map(Change._make, _changes_of(present, changed)):
             value = present.by_path[change.path]
+            if _is_of_logger(value.thing):
+                of_process.add(change.path)
             if change.is_sent or _is_harmless(change, value) or within([change.path], of_process):
                 continue
-            if is_of_process(value.thing, kept) or any(value.thing is logger for logger in created_loggers):
+            if is_of_process(value.thing, kept):
                 of_process.add(change.path)
             elif value.holder and not objects.base_of(type(value.thing)) and not within([change.path], paths):
                 holders = holders_of(change.path)
@@ -405,12 +407,21 @@ def _is_computed(change: Change, value: Value) -> bool:
     return issubclass(type(value.thing), COMPUTED) or isinstance(change.value, COMPUTED)
 
 
-def _is_harmless(change: Change, value: Value) -> bool:
-    """Return whether a value that isn't sent needs no warning, as it is a library's affair.
+def _is_of_logger(thing: Any) -> bool:
+    """Return whether an object is one of the job's loggers, or a list in which such a logger collects its records."""
+    parts = (part for logger in job_loggers for part in objects.attributes_of(logger).values())
+    lists = (part for part in parts if type(part) in (list, deque))
+    return any(thing is known for known in (*job_loggers, *lists))
 
-    That is its bookkeeping, also in an object of the script's subclass, and the variables of a framework's running
-    function, such as an error that it is handling.
+
+def _is_harmless(change: Change, value: Value) -> bool:
+    """Return whether a value that isn't sent needs no warning, as it is a logger's or a library's affair.
+
+    The latter is its bookkeeping, also in an object of the script's subclass, and the variables of a framework's
+    running function, such as an error that it is handling.
     """
+    if _is_of_logger(value.thing):
+        return True
     holder = value.holder and value.holder.thing
     if type(holder) is FrameType:
         return not has_variables_of_script(holder)

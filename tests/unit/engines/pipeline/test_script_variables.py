@@ -8,6 +8,7 @@ import time
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -216,3 +217,9 @@ def test_records_that_logging_collects_are_not_refused_and_a_resumed_run_has_the
 
     assert logged_steps() == {*range(1, 9)}
     assert logged_steps("--checkpoint.resume=auto") == {*range(1, 9)}
+
+
+def test_a_logger_may_collect_objects_that_cannot_be_sent(tmp_path, capfd):
+    assert script(tmp_path, patience=3, loggers=[History(SimpleNamespace)])[1] == 4
+    assert script(tmp_path, "--checkpoint.resume=auto", loggers=[History(SimpleNamespace)])[1] == 8
+    assert "rows" not in capfd.readouterr().err
