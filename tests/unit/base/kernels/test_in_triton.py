@@ -17,7 +17,7 @@ from elaswave.base.kernels import in_torch
 INTERPRETED = """
 import torch
 from elaswave.base.device import CPU
-from elaswave.base.kernels import in_torch, in_triton
+from elaswave.base.kernels import in_torch, in_triton, operands
 assert in_torch.differs(in_triton, CPU) == ""
 values = torch.tensor([1.0, -3.0, float("inf")])
 sums = [torch.zeros(3, dtype=torch.int64) for _ in range(4)]
