@@ -6,9 +6,9 @@ import pretend
 import torch
 
 from elaswave.base.device_copies import finish_reads
+from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.script.variables.capture.records import RankValues
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.own_values import OwnValues
 
 DEVICE = torch.device("pretend", 0)
 

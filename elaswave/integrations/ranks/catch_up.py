@@ -30,6 +30,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.log import Notices, worker_log
 from elaswave.integrations.ranks.collectives.batch_collectives import BatchCollectives
 from elaswave.integrations.ranks.collectives.passes import copy_of
+from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.integrations.ranks.rank_snapshots import Meeting, RankSnapshots, SafePoint
 from elaswave.integrations.ranks.step_copies import StepCopies
 from elaswave.launch import write_sandbox
@@ -41,7 +42,6 @@ from elaswave.script.variables.capture.records import as_bytes, values_of
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.library_objects import has_variables_of_script
 from elaswave.script.variables.objects import running_frames
-from elaswave.script.variables.own_values import OwnValues
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import states
 

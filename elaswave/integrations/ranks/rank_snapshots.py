@@ -29,12 +29,12 @@ from elaswave.core.waiting import POLL_S
 from elaswave.integrations.ranks.collectives.passes import copy_of
 from elaswave.integrations.ranks.mapping import RankMap
 from elaswave.integrations.ranks.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
+from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.integrations.ranks.schedules import Schedules
 from elaswave.integrations.ranks.variable_samples import VariableSamples
 from elaswave.script.loop.core import LoopCore
 from elaswave.script.variables.capture.records import Capture, RankValues, as_bytes, as_tensor, values_of
 from elaswave.script.variables.changes import format_paths
-from elaswave.script.variables.own_values import OwnValues
 from elaswave.state import states
 
 RESULTS_BYTES_MAX = 256 << 20

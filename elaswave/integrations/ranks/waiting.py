@@ -28,6 +28,7 @@ from elaswave.integrations.ranks.catch_up import RankCatchUp
 from elaswave.integrations.ranks.collectives.batch_collectives import BatchCollectives
 from elaswave.integrations.ranks.mapping import Mode, RankMap
 from elaswave.integrations.ranks.missing_rank import Remedy, choose_remedy
+from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.integrations.ranks.rank_snapshots import RankSnapshots
 from elaswave.integrations.ranks.sharded_ranks import ShardedRanks
 from elaswave.integrations.ranks.step_copies import StepCopies
@@ -36,7 +37,6 @@ from elaswave.script.loop.main_worker.main_restart import error_of, main_restart
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import leader
 from elaswave.script.replay.replay import ReplayKind
-from elaswave.script.variables.own_values import OwnValues
 from elaswave.state import states
 
 ADMISSION_S = 0.5

@@ -11,11 +11,11 @@ from torch.utils.data import Dataset
 
 from elaswave.config import ScriptState
 from elaswave.errors import ConfigError, NotElastic
+from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.variables.changes import Changes
 from elaswave.script.variables.losses import LOST, OF_MAIN, LargeValues, Suspects, refuse
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.own_values import OwnValues
 
 large = partial(torch.rand, 100_000)
 

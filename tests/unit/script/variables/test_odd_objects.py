@@ -5,8 +5,8 @@ import pytest
 import torch
 
 from elaswave.base import omissions
+from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.integrations.trainer import state_text
-from elaswave.script.variables.own_values import OwnValues
 from elaswave.script.variables.structure import differing_paths, structure_of
 from elaswave.script.variables.undo import Undo
 from elaswave.script.variables.values import Values

@@ -20,10 +20,10 @@ from torch import nn
 from elaswave.base.device import CPU
 from elaswave.errors import ProtocolError
 from elaswave.integrations.ranks import neighbour_notes, rank_snapshots
+from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture import holders, lists, outbox
 from elaswave.script.variables.capture.records import RankValues
-from elaswave.script.variables.own_values import OwnValues
 
 Pair = namedtuple("Pair", "first second")
 
