@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from elaswave.base.log import worker_log
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_json, gather_rows
 from elaswave.config import ScriptState
-from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.status import this_worker
 from elaswave.reports.sinks import job_loggers
