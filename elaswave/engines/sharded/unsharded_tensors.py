@@ -176,7 +176,12 @@ class UnshardedTensors:
         if self._has_ended_early and engine.grid.size > 1:
             why = "needs the other workers, but an error has ended the job: use the checkpoint that the job has saved"
             raise ConfigError("a sharded model", "dcp.save", why)
-        return write() if engine.member.has_finished or self._has_ended_early else self._run_with_retries(attempt)
+        if engine.member.has_finished or self._has_ended_early:
+            return write()
+        if not engine.has_begun:
+            reason = "needs the other workers, who meet only when the training loop begins"
+            raise NotElastic("a sharded model", "dcp.save", reason, "save in the first step, or after the loop")
+        return self._run_with_retries(attempt)
 
     def _run_with_retries(self, work: Callable[[], Result]) -> Result:
         """Run `work` together with the others; outside of steps, repeat it until no worker fails in it."""

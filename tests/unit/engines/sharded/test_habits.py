@@ -93,6 +93,13 @@ def test_a_script_that_has_sharded_nothing_saves_as_with_torch(job, tmp_path):
     assert (tmp_path / ".metadata").exists()
 
 
+def test_a_save_before_the_first_loop_is_refused_as_it_would_write_nothing(tmp_path):
+    with refused("save in the first step") as job:
+        model, optimizer = make()
+        job.keep(model, optimizer)
+        dcp.save(model.state_dict(), checkpoint_id=tmp_path)
+
+
 def test_a_penalty_on_the_local_shards_is_refused():
     with refused("compute that in forward") as job:
         model, optimizer = make()
