@@ -66,7 +66,6 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     from elaswave.engines.pipeline.footprint import check_size, refusing_lack_of_memory
     from elaswave.engines.pipeline.models.build import build_model
     from elaswave.engines.pipeline.models.completion import complete
-    from elaswave.engines.pipeline.models.huggingface import check_document_masking
     from elaswave.handles import PipelineJob
     from elaswave.run.run_folder import current_run_folder
 
@@ -74,10 +73,8 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job, refusing_lack_of_memory(config):
         job.member.checkpoints.keep_last_step()
         check_size(config, is_on_cpu=job.member.device_kind == "cpu")
-        dataset, held_out = split_data(config, _tell_once)
         layers = build_model(config.model, config.training.seed)
-        if config.data.document_masking:
-            check_document_masking(config.model)
+        dataset, held_out = split_data(config, _tell_once)
         model = job.pipeline(layers, dataset)
         model.evaluate_on(held_out)
         model.hands_back = False  # the model isn't used after the loop

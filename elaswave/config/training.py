@@ -148,8 +148,8 @@ class Data(Section):
     dtype: Literal["", "uint16", "uint32", "int32", "int64"] = ""
     """`tokens`: the type of ids in files without a header or an index. Empty: `uint16`, if they look like it."""
     column: str = "text"
-    """`datasets`: column with texts, lists of token ids, or [chats](data.md#chats-and-labels). Data without a column
-    `text` use `messages` or `input_ids`."""
+    """`datasets`: column with texts, lists of token ids, or [chats](data.md#chats-and-labels). The default also finds
+    the columns that TRL knows."""
     tokenizer: str = ""
     """`text`, `datasets`: a tokenizer.json of Hugging Face `tokenizers`, or the value of `model.path` for that model's,
     which is [usually the default](pipeline.md#a-pretrained-model-in-a-config). Without one, bytes are tokens."""
@@ -157,7 +157,7 @@ class Data(Section):
     """`text`, `datasets`: encoding of files that are not Unicode, such as `cp1252`.
     `binary`: train on the raw bytes of the files; only without a tokenizer."""
     document_masking: bool = False
-    """Keep the [documents](data.md#documents) in a sample from attending to each other; for `transformers`."""
+    """Keep the [documents](data.md#documents) in a sample apart, and pack chats; for `transformers`."""
     switches: tuple[Switch, ...] = ()
     """Later tasks, in order of their first steps; each starts at the beginning of its data."""
     held_out: Count = 0

@@ -16,8 +16,8 @@ A sample is a dict with these keys; other keys raise an error:
 - `input_ids`, of any length. Micro-batches are padded on the right, unless `collate=` is a data collator.
 - `labels`, not shifted; -100 is ignored. By default they are `input_ids`.
 - `attention_mask`, optional.
-- `position_ids`, optional. Without a mask they keep packed documents apart, as transformers does with
-  `use_cache=False`.
+- `position_ids`, optional. Where they begin anew, packed documents are kept apart, and the first token of each is no
+  target. A model whose layers would let them see each other, as Mamba's do, is refused.
 
 With `output_router_logits=True`, the load-balancing loss of a micro-batch covers the routers of all stages, and
 micro-batches are weighted by their number of labels. The last layer then returns `(logits, that loss)`.
@@ -26,11 +26,12 @@ micro-batches are weighted by their number of labels. The last layer then return
 import json
 import sys
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 
@@ -38,7 +39,7 @@ from elaswave.base.log import log
 from elaswave.engines.pipeline.data.torch_dataset import Collate
 from elaswave.engines.pipeline.execution.experts import biases_of
 from elaswave.engines.pipeline.execution.module_copies import ScriptLayer, copy_of, model_error
-from elaswave.engines.pipeline.models.comparison import OTHER_VALUES, Probe, shifted
+from elaswave.engines.pipeline.models.comparison import OTHER_VALUES, Probe, separates_documents, shifted
 from elaswave.engines.pipeline.models.cutting import (
     IGNORED_LABEL,
     MODEL_ERRORS,
@@ -46,6 +47,7 @@ from elaswave.engines.pipeline.models.cutting import (
     ModuleLayer,
     PartNames,
     find_cuts,
+    set_training,
     shell_of,
 )
 from elaswave.engines.pipeline.models.transformer import frozen_to_buffers
@@ -111,6 +113,22 @@ class LoadedLM(CutLM):
     def layers(self) -> list[ScriptLayer]:
         return self._layers
 
+    @cached_property
+    def separates_documents(self) -> bool:
+        """Whether the model keeps packed documents apart; ask before its layers leave the host."""
+        modes = {module: module.training for module in self._model.modules()}
+        config = self._model.config
+        attention = config._attn_implementation
+        set_training(self._model, False)
+        if attention == "flex_attention":  # which has no backward pass on the host
+            config._attn_implementation = "eager"
+        is_apart = separates_documents(self._model)
+        if attention == "flex_attention":
+            config._attn_implementation = attention
+        for module, mode in modes.items():
+            module.training = mode
+        return is_apart
+
     def description(self) -> dict[str, Any]:
         """Return what `elaswave export` needs to build the model again, as JSON values."""
         model = self._model
@@ -142,17 +160,17 @@ def _copy_modes(pairs: Sequence[tuple[nn.Module, nn.Module]]) -> None:
         copied.training = original.training
 
 
-def token_collator(dataset: object, collate: Collate | None) -> Collate | None:
+def token_collator(model: LoadedLM, dataset: object, collate: Collate | None) -> Collate | None:
     """Return a function that turns samples in the form of transformers into inputs and targets.
 
     It collates by `collate`, by the data set's own method, or by padding. Returns None for plain rows of tokens.
     """
     if collate is None and hasattr(dataset, "sample"):  # rows of tokens, as a config names them
         return None
-    return partial(_inputs_and_targets, collate or getattr(dataset, "collate", _pad))
+    return partial(_inputs_and_targets, model, collate or getattr(dataset, "collate", _pad))
 
 
-def _inputs_and_targets(collate: Collate, samples: list[Any]) -> Any:
+def _inputs_and_targets(model: LoadedLM, collate: Collate, samples: list[Any]) -> Any:
     """Collate samples, and split a transformers batch into its inputs and the next-token targets from its labels."""
     batch = collate(samples)
     if not isinstance(batch, Mapping):
@@ -164,23 +182,42 @@ def _inputs_and_targets(collate: Collate, samples: list[Any]) -> Any:
         labels = inputs["input_ids"]
         if "attention_mask" in inputs:
             labels = labels.masked_fill(inputs["attention_mask"] == 0, IGNORED_LABEL)
+    if "position_ids" in inputs:
+        labels = labels.masked_fill(_keep_documents_apart(model, inputs), IGNORED_LABEL)
     return inputs, shifted(labels)
 
 
-def _pad(samples: Sequence[Any]) -> Any:
-    """Collate samples by padding them on the right.
+def _keep_documents_apart(model: LoadedLM, inputs: dict[str, torch.Tensor]) -> torch.Tensor:
+    """Let only the routers see the mask of a packed batch, and return where its second and later documents begin.
 
-    Packed samples get no mask, as transformers would then ignore where their documents begin.
+    With a mask, transformers would ignore the documents. Raises ConfigError if the model ignores them anyway.
     """
+    is_apart = model.separates_documents  # also for a batch that isn't packed, as the first ones are read at the start
+    positions = inputs["position_ids"]
+    is_token = inputs.get("attention_mask", torch.ones_like(positions)) != 0
+    if positions.dim() != 2 or is_token.dim() != 2:  # the script has its own mask of all pairs, or positions on a grid
+        return torch.tensor(False)
+    starts = functional.pad((positions.diff() < 1) & is_token[:, 1:] & is_token[:, :-1], (1, 0))
+    if starts.any():
+        if not is_apart:
+            why = "the model lets packed documents see each other; give each document a sample of its own"
+            raise ConfigError("dataset", "position_ids", why)
+        if (is_token[:, 1:] & ~is_token[:, :-1] & (positions.diff() == 1)).any():
+            raise ConfigError("dataset", "position_ids", "count on from the padding; pad packed samples on the right")
+        inputs["token_mask"] = is_token.expand_as(inputs["input_ids"])
+        inputs.pop("attention_mask", None)
+    return starts
+
+
+def _pad(samples: Sequence[Any]) -> Any:
+    """Collate samples by padding them on the right."""
     if not isinstance(samples[0], Mapping):
         return default_collate(list(samples))
     _check_keys(samples[0])
     rows = [{name: torch.as_tensor(value, dtype=torch.int64) for name, value in sample.items()} for sample in samples]
     for row in rows:
-        mask = row.get("attention_mask", torch.ones_like(row["input_ids"]))
+        mask = row.setdefault("attention_mask", torch.ones_like(row["input_ids"]))
         row.setdefault("labels", row["input_ids"].masked_fill(mask == 0, IGNORED_LABEL))
-        if "position_ids" not in row:
-            row["attention_mask"] = mask
     return {name: pad_sequence([row[name] for row in rows], True, PADDING[name]) for name in rows[0]}
 
 

@@ -69,10 +69,11 @@ def _add_revision(values: Stored) -> None:
 def _name_corrected_files(values: Stored) -> None:
     """Let the names of its files identify data whose tokens were corrected since, as its digest no longer can."""
     data = values["config"].get("data", {})
-    if values[REVISION_KEY] < REVISION and data.get("legacy", True):
-        sources = [data, *data.get("blend", ()), *data.get("switches", ())]
-        if data.get("tokenizer") or data.get("blend") or any(part.get("source") in FILE_SOURCES for part in sources):
-            values["corpus_files"] = names_of_files(data)
+    tasks = [data, *data.get("switches", ())]
+    kinds = {part.get("source") for task in tasks for part in (task, *task.get("blend", ()))}
+    was_legacy = data.get("legacy", True) and (data.get("tokenizer") or data.get("blend") or kinds & {*FILE_SOURCES})
+    if values[REVISION_KEY] < REVISION and (was_legacy or "datasets" in kinds):  # the labels of rows have changed
+        values["corpus_files"] = names_of_files(data)
 
 
 def names_of_files(data: Mapping[str, Any]) -> tuple[str, ...]:

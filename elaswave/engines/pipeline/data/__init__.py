@@ -4,5 +4,5 @@ The samples are a pure function of seed, step and micro-batch, so no loader has 
 has that function, and `dataset`, which has the interface and opens a config's data.
 
 A config's files become samples in this order: `files` finds them, `tokens` reads them, `sources` checks them, and
-`blend` and `token_batches` put their samples together.
+`packing`, `blend` and `token_batches` put their samples together.
 """

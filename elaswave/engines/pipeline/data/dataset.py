@@ -41,12 +41,13 @@ from elaswave.engines.pipeline.data.sources import (
     num_samples,
     open_source,
 )
-from elaswave.engines.pipeline.data.token_batches import RowDataset, TokenBatches
+from elaswave.engines.pipeline.data.token_batches import BatchFormat, RowDataset, TokenBatches
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.tokens import stdlib_text
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
 from elaswave.engines.pipeline.models.completion import complete
+from elaswave.engines.pipeline.models.huggingface import check_document_masking
 from elaswave.engines.pipeline.models.transformer import MASK
 from elaswave.errors import ConfigError
 
@@ -257,16 +258,30 @@ def split_data(config: Config, tell: Tell = ignore) -> tuple[Dataset, dict[str, 
         source: _open(config, source, number, tell) for number, task in enumerate(tasks.values()) for source in task
     }
     opened |= {source: _open(config, source, 0, tell) for source in held_out_sources(config)}
-    end = document_end(config) if config.data.document_masking else None
-    needs_batches = end is not None or any(isinstance(x, RowDataset | LabeledTokenDataset) for x in opened.values())
+    batch_format = _batch_format(config, opened.values())
 
     def with_batches(dataset: Dataset, source: Source) -> Dataset:
-        return TokenBatches(dataset, end) if needs_batches and source.kind in TOKEN_SOURCES else dataset
+        return TokenBatches(dataset, batch_format) if batch_format and source.kind in TOKEN_SOURCES else dataset
 
     trained, held_out = _take_held_out(config, opened)
     joined = [(step, with_batches(_blended(task, trained), task[0])) for step, task in tasks.items()]
     named = {name: with_batches(held_out[source], source) for source, name in _names_of(config, held_out)}
     return TaskSequence(joined) if config.data.switches else joined[0][1], named
+
+
+def _batch_format(config: Config, datasets: Collection[Dataset]) -> BatchFormat | None:
+    """Return what batches of these data sets need; None if they are stacks of tokens.
+
+    Raises ConfigError if the model would let packed documents see each other.
+    """
+    rows = [dataset for dataset in datasets if isinstance(dataset, RowDataset)]
+    end = document_end(config) if config.data.document_masking and len(rows) < len(datasets) else None
+    is_packed = end is not None or any(dataset.is_packed for dataset in rows)
+    if is_packed:
+        check_document_masking(config.model)
+    if not (is_packed or rows or any(isinstance(dataset, LabeledTokenDataset) for dataset in datasets)):
+        return None
+    return BatchFormat(is_packed, end, marks_padding=bool(rows) and config.model.name == "transformers")
 
 
 def _take_held_out(

@@ -61,6 +61,13 @@ class TableColumn:
                 why = f"line {rows.line_num}: {error}; put texts in quotes, and double the quotes within"
                 raise ConfigError("data.path", self.name, why) from error
 
+    def exists(self) -> bool:
+        """Return whether the table has this column, with a value in its first row."""
+        try:
+            return next(self.values(), None) is not None
+        except ConfigError:
+            return False
+
     def _check_row(self, row: Sequence[str], width: int, position: int, where: str) -> None:
         """Raise ConfigError if a row has values beyond the header's `width`, or none at the column's `position`."""
         if any(map(str.strip, row[width:])):

@@ -8,7 +8,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
+import numpy as np
+
 from elaswave.base.plugins import import_optional
+from elaswave.engines.pipeline.data.columns import IGNORED
 
 T = TypeVar("T")
 PIECE_CHARACTERS = 1 << 14
@@ -46,6 +49,30 @@ def encode_documents(tokenizer: Any, documents: Iterable[Iterable[str]], end: in
             if piece.is_last and last_token is not None:
                 yield closing[:-1] if last_token == end else closing
                 last_token = None
+
+
+def encode_completions(
+    tokenizer: Any, pairs: Iterable[tuple[str, str]], end: str
+) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yield the tokens of each prompt with its completion and the text `end`, and labels for all but the prompt.
+
+    As in TRL, the completion begins with the first token that the prompt alone doesn't have.
+    """
+    for batch in batches_of(pairs, lambda pair: sum(map(len, pair))):
+        prompts = tokenizer.encode_batch_fast([prompt for prompt, _ in batch])
+        texts = tokenizer.encode_batch_fast([prompt + rest.removesuffix(end) + end for prompt, rest in batch])
+        for prompt, text in zip(prompts, texts, strict=True):
+            tokens = text.ids
+            labels = np.array(tokens, np.int32)
+            labels[: common_length(prompt.ids, tokens)] = IGNORED
+            yield np.array(tokens, np.int32), labels
+
+
+def common_length(first: Sequence[T], second: Sequence[T]) -> int:
+    """Return the length of the start that two sequences share."""
+    if first == second[: len(first)]:
+        return len(first)
+    return next((n for n, (x, y) in enumerate(zip(first, second, strict=False)) if x != y), len(second))
 
 
 def _tokens_around_text(tokenizer: Any) -> tuple[list[int], list[int]]:

@@ -14,6 +14,7 @@ from elaswave.config.loading import trained_sources
 from elaswave.config.training import Source
 from elaswave.engines.pipeline.data.columns import IGNORED
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
+from elaswave.engines.pipeline.data.packing import pack
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.token_folders import in_words
@@ -64,18 +65,24 @@ def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
             source.kind, path, data, split=split, model_folder=_folder_of(config), tell=tell_of_source
         )
     if isinstance(tokens, Rows):
-        if data.document_masking:
-            why = f"leave it out: each row of {source.path} is a sample of its own, and sees no other"
-            raise ConfigError("data.document_masking", True, why)
         tokens = _fitted(tokens, length, tell_of_source)
-        samples = len(tokens.index)
+        if data.document_masking and tokens.num_samples:
+            order, ends = pack(tokens.index[:, 1], length + 1)
+            tokens = Rows(tokens.pairs, tokens.index[order], ends)
+        elif tokens.index[:, 3].any() and config.model.name != "transformers":
+            why = f"{source.path} has packed rows, by position_ids or seq_lengths; only 'transformers' keeps them apart"
+            raise ConfigError("model.name", config.model.name, why)
+        samples = tokens.num_samples
         check_vocabulary(tokens.pairs[:SCAN_TOKENS, 0], config.model.vocabulary)
-        size = f"{samples} rows to train on"
+        size = f"{len(tokens.index)} rows to train on" + f", packed into {samples} samples" * data.document_masking
     else:
         samples = num_samples(len(tokens), length)
         parts = tokens.probed() if isinstance(tokens, Shards) else [tokens]
-        for part in parts:
-            check_vocabulary(part[: SCAN_TOKENS // len(parts)], config.model.vocabulary)
+        scanned = [part[: SCAN_TOKENS // len(parts)] for part in parts]
+        for part in scanned:
+            check_vocabulary(part, config.model.vocabulary)
+        if data.document_masking and source.kind in ("datasets", "tokens"):  # a text has its end by construction
+            _check_document_ends(config, source, scanned)
         size = f"{len(tokens)} tokens, that is {samples} samples of {length}"
     check_size(config, source, samples, size)
     if source.kind in FILE_SOURCES:
@@ -115,6 +122,14 @@ def document_end(config: Config) -> int:
     return end
 
 
+def _check_document_ends(config: Config, source: Source, scanned: Sequence[np.ndarray]) -> None:
+    """Raise ConfigError if the first tokens of a source have no end of text, so that no document would be masked."""
+    end = document_end(config)
+    if not any(end in part for part in scanned):
+        why = f"{source.path} has no end of text, token {end}; end each document with it, or give rows their labels"
+        raise ConfigError("data.document_masking", True, why)
+
+
 def _folder_of(config: Config) -> Path | None:
     return hub.folder_of(config.model) if config.model.name == "transformers" else None
 
@@ -151,7 +166,7 @@ def _files_in(config: Config, source: Source) -> list[Path]:
 
 def _fitted(rows: Rows, sequence_length: int, tell: Tell) -> Rows:
     """Return the rows cut to the sequence, without those that then have no target, and tell how many there are."""
-    starts, lengths, first_targets = rows.index.T
+    starts, lengths, first_targets, are_packed = rows.index.T
     longest = sequence_length + 1  # the last token is only a target
     has_target = (first_targets >= 0) & (first_targets < sequence_length)
     num_cut = int((lengths > longest).sum())
@@ -159,7 +174,7 @@ def _fitted(rows: Rows, sequence_length: int, tell: Tell) -> Rows:
     if num_cut or num_left_out:
         line = f"{num_cut:,} of {len(lengths):,} rows are cut to model.sequence_length = {sequence_length}"
         tell(line + f"; {num_left_out:,} with nothing to train within it are left out" * bool(num_left_out))
-    return Rows(rows.pairs, np.stack([starts, np.minimum(lengths, longest), first_targets], 1)[has_target])
+    return Rows(rows.pairs, np.stack([starts, np.minimum(lengths, longest), first_targets, are_packed], 1)[has_target])
 
 
 def num_samples(num_tokens: int, sequence_length: int) -> int:

@@ -2,54 +2,77 @@
 
 import hashlib
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
-from elaswave.engines.pipeline.data.columns import IGNORED
+from elaswave.engines.pipeline.data.columns import DOCUMENT_START, IGNORED
 from elaswave.engines.pipeline.data.sources import check_vocabulary, digest_of
 from elaswave.engines.pipeline.data.token_cache import Rows
 
 
 class RowDataset:
-    """Rows of tokens with their labels; each is one sample."""
+    """Rows of tokens with their labels; a sample is one row, or several that are packed.
+
+    Attributes:
+        is_packed: whether a sample may have several documents.
+    """
 
     repeatable = True
 
     def __init__(self, rows: Rows, vocabulary: int) -> None:
         self._rows = rows
         self._vocabulary = vocabulary
+        self.is_packed = rows.sample_ends is not None or bool(rows.index[:, 3].any())
 
     def __len__(self) -> int:
-        return len(self._rows.index)
+        return self._rows.num_samples
 
     def sample(self, index: int) -> torch.Tensor:
-        """Return the tokens and the labels of a row, (2, its length)."""
-        start, length, _ = self._rows.index[index]
-        pairs = self._rows.pairs[start : start + length].astype(np.int64)
-        check_vocabulary(pairs[pairs != IGNORED], self._vocabulary)
+        """Return the tokens and the labels of a sample, (2, its length). Each document has `DOCUMENT_START`."""
+        ends = self._rows.sample_ends
+        first, stop = (index, index + 1) if ends is None else (ends[index - 1] if index else 0, ends[index])
+        starts, lengths = self._rows.index[first:stop, :2].T
+        parts = [self._rows.pairs[start : start + length] for start, length in zip(starts, lengths, strict=True)]
+        pairs = np.concatenate(parts, dtype=np.int64)
+        check_vocabulary(pairs[pairs >= 0], self._vocabulary)
+        pairs[lengths.cumsum() - lengths, 1] = DOCUMENT_START
         return torch.from_numpy(pairs.T)
 
     def identity(self) -> str:
         text = f"{digest_of(self._rows.pairs.reshape(-1))} {digest_of(self._rows.index.reshape(-1))}"
-        return hashlib.sha256(text.encode()).hexdigest()[:16]
+        return hashlib.sha256(text.encode()).hexdigest()[:16] + "-packed" * (self._rows.sample_ends is not None)
+
+
+class BatchFormat(NamedTuple):
+    """What the batches of a training have besides their tokens.
+
+    Attributes:
+        has_positions: whether they have `position_ids`, which begin anew in each document.
+        document_end: the token behind which a new document begins in a stream of tokens.
+        marks_padding: whether they have a `token_mask`, for the routers of a model of transformers.
+    """
+
+    has_positions: bool
+    document_end: int | None
+    marks_padding: bool
 
 
 class TokenBatches:
     """Makes the batches of a data set whose samples are tokens, (length,), or tokens and labels, (2, length).
 
-    A batch is as long as its longest sample. Padding needs no mask, as no token attends to later ones.
+    A batch is as long as its longest sample. Attention needs no mask for the padding, as no token sees later ones.
     """
 
     repeatable = True
 
-    def __init__(self, samples: Any, document_end: int | None) -> None:
-        """Wrap a data set. With `document_end`, positions begin anew behind each such token."""
+    def __init__(self, samples: Any, batch_format: BatchFormat) -> None:
+        """Wrap a data set."""
         self.samples = samples
-        self._document_end = document_end
-        if document_end is None:  # else all samples have one length
+        self._format = batch_format
+        if not batch_format.has_positions:  # else the samples have about one length
             self.work: Callable[[int], float] = lambda index: self.sample(index).shape[-1]
 
     def __len__(self) -> int:
@@ -59,17 +82,25 @@ class TokenBatches:
         return self.samples.sample(index)
 
     def identity(self) -> str:
-        return self.samples.identity() + ("" if self._document_end is None else f"-ends-{self._document_end}")
+        end = self._format.document_end
+        return self.samples.identity() + ("" if end is None else f"-ends-{end}")
 
     def batch(self, ids: Sequence[int]) -> tuple[Any, torch.Tensor]:
         """Return the inputs and the targets of these samples, each (batch, sequence)."""
         samples = [self.sample(index).expand(2, -1) for index in ids]  # tokens without labels are their own
-        inputs = pad_sequence([tokens[:-1] for tokens, _ in samples], batch_first=True)
+        tokens = pad_sequence([tokens[:-1] for tokens, _ in samples], batch_first=True)
         targets = pad_sequence([labels[1:] for _, labels in samples], batch_first=True, padding_value=IGNORED)
-        if self._document_end is None:
-            return inputs, targets
-        is_end = inputs == self._document_end
-        columns = torch.arange(inputs.shape[1])
-        starts = (columns * is_end.roll(1, 1)).cummax(1).values  # the column in which each token's document begins
-        # Nothing in a document tells how the next one begins, so that is no target, as in transformers' packing.
-        return {"input_ids": inputs, "position_ids": columns - starts}, targets.masked_fill(is_end, IGNORED)
+        inputs = {"input_ids": tokens}
+        columns = torch.arange(tokens.shape[1])
+        if self._format.has_positions:
+            is_last = targets == DOCUMENT_START
+            if self._format.document_end is not None:  # in a chat, that token may end a turn
+                is_stream = torch.stack([labels[:1] for _, labels in samples]) != DOCUMENT_START
+                is_last |= is_stream & (tokens == self._format.document_end)
+            starts = (columns * is_last.roll(1, 1)).cummax(1).values  # the column in which each token's document begins
+            inputs["position_ids"] = columns - starts
+            # Nothing in a document tells how the next one begins, so that is no target, as in transformers' packing.
+            targets = targets.masked_fill(is_last, IGNORED)
+        if self._format.marks_padding:
+            inputs["token_mask"] = columns < torch.tensor([[sample.shape[1] - 1] for sample in samples])
+        return inputs if len(inputs) > 1 else tokens, targets

@@ -16,12 +16,12 @@ import numpy as np
 from elaswave.base.clock import Deadline
 from elaswave.base.file_lock import locked
 from elaswave.base.files import write_file
-from elaswave.engines.pipeline.data.columns import IGNORED
+from elaswave.engines.pipeline.data.columns import DOCUMENT_START
 from elaswave.errors import ConfigError
 
 CACHE_VARIABLE = "XDG_CACHE_HOME"
 TOKENIZING_S = 7 * 24 * 3600.0
-CACHE_FORMAT = 5  # version of the files in the cache; raise it to have them made again
+CACHE_FORMAT = 6  # version of the files in the cache; raise it to have them made again
 STREAM_TYPES = {".uint8": np.uint8, ".uint16": np.uint16, ".uint32": np.uint32, ".ids": np.uint32}
 """The type of a stream's tokens, by the suffix of its file; `.ids` is for those that needed no tokenizer."""
 INDEX_SUFFIX = ".index"
@@ -29,15 +29,22 @@ ROWS_SUFFIX = ".rows"
 
 
 class Rows(NamedTuple):
-    """Rows of tokens that each are one sample.
+    """Rows of tokens with labels.
 
     Attributes:
         pairs: each token with its label, (tokens of all rows, 2).
-        index: of each row, its start in `pairs`, its length, and the first position that has a target or else -1.
+        index: of each row, its start in `pairs`, its length, the first position that has a target or else -1, and
+            whether it has several documents.
+        sample_ends: if rows are packed, the row behind the last one of each sample. Otherwise each is a sample.
     """
 
     pairs: np.ndarray
     index: np.ndarray
+    sample_ends: np.ndarray | None = None
+
+    @property
+    def num_samples(self) -> int:
+        return len(self.index if self.sample_ends is None else self.sample_ends)
 
 
 def cached(settings: str, files: Sequence[Path], write: Callable[[Path], None]) -> Path:
@@ -65,7 +72,7 @@ def read(file: Path) -> np.ndarray | Rows:
     """Map a file that `cached` has returned."""
     if file.suffix != INDEX_SUFFIX:
         return _mapped(file, STREAM_TYPES[file.suffix])
-    return Rows(_mapped(file.with_suffix(ROWS_SUFFIX), np.int32).reshape(-1, 2), _mapped(file, np.int64).reshape(-1, 3))
+    return Rows(_mapped(file.with_suffix(ROWS_SUFFIX), np.int32).reshape(-1, 2), _mapped(file, np.int64).reshape(-1, 4))
 
 
 def write_stream(stem: Path, suffix: str, parts: Iterable[Any]) -> None:
@@ -80,8 +87,8 @@ def write_rows(stem: Path, rows: Iterable[tuple[np.ndarray, np.ndarray]]) -> Non
     def pairs() -> Iterator[np.ndarray]:
         start = 0
         for tokens, labels in rows:
-            targets = np.flatnonzero(labels[1:] != IGNORED)  # the target of a position is the label of the next one
-            index.extend((start, len(tokens), targets[0] if len(targets) else -1))
+            targets = np.flatnonzero(labels[1:] >= 0)  # the target of a position is the label of the next one
+            index.extend((start, len(tokens), targets[0] if len(targets) else -1, DOCUMENT_START in labels))
             start += len(tokens)
             yield np.stack([tokens, labels], 1)
 

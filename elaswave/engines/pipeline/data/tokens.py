@@ -31,7 +31,7 @@ from elaswave.config.training import BINARY
 from elaswave.engines.pipeline.data import token_cache
 from elaswave.engines.pipeline.data.chats import encode_chats
 from elaswave.engines.pipeline.data.columns import FORMATS, Kind, Row, encoding_of, format_of, rows_of
-from elaswave.engines.pipeline.data.documents import encode_documents
+from elaswave.engines.pipeline.data.documents import encode_completions, encode_documents
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
 from elaswave.engines.pipeline.data.text_files import joined_bytes, text_parts, wrapper_format
 from elaswave.engines.pipeline.data.token_cache import Rows
@@ -122,13 +122,24 @@ class Tokenizing:
             return
         kind, rows = self._of_one_kind(row for file in files for row in rows_of(file, self._data))
         if kind is Kind.TEXT:
-            self._write_documents(stem, ([_text_of(row)] for row in rows))
+            self._write_documents(stem, ([_text_of(row, row.value)] for row in rows))
         elif kind is Kind.IDS:
             token_cache.write_stream(stem, ".ids", self._with_progress(row.ids() for row in rows))
         else:
-            labeled = ((row.ids(), row.ids("labels")) for row in rows)
-            pairs = encode_chats(self._data.tokenizer, rows) if kind is Kind.CHAT else labeled
-            token_cache.write_rows(stem, self._with_progress(pairs))
+            token_cache.write_rows(stem, self._with_progress(self._labeled(kind, rows)))
+
+    def _labeled(self, kind: Kind, rows: Iterator[Row]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Return the tokens and the labels of rows that say what to train."""
+        if kind is Kind.LABELED:
+            return map(Row.labeled, rows)
+        if kind is Kind.CHAT:
+            return encode_chats(self._data.tokenizer, rows)
+        end = None if self._end is None else self._tokenizer.id_to_token(self._end)
+        if end is None:
+            why = "completions need an end of text; name a tokenizer.json that has a tokenizer_config.json beside it"
+            raise ConfigError("data.tokenizer", self._data.tokenizer, why)
+        pairs = ((_text_of(row, row.prompt), _text_of(row, row.value)) for row in rows)
+        return encode_completions(self._tokenizer, pairs, end)
 
     def _write_documents(self, stem: Path, documents: Iterator[Iterable[str]]) -> None:
         """Write the tokens of documents, each given in parts; without a tokenizer, its bytes and a line end."""
@@ -178,13 +189,13 @@ class Tokenizing:
             log.info(f"tokenized {self._path}: {count:,} tokens")
 
 
-def _text_of(row: Row) -> str:
+def _text_of(row: Row, text: str) -> str:
     """Return a row's text; raise ConfigError if JSON has given it half of a character, which no tokenizer takes."""
     try:
-        row.value.encode()
+        text.encode()
     except UnicodeEncodeError as error:
-        raise row.refuse(f"has half of a character, {row.value[error.start]!a}; remove it") from error
-    return row.value
+        raise row.refuse(f"has half of a character, {text[error.start]!a}; remove it") from error
+    return text
 
 
 def _stdlib_files() -> list[Path]:

@@ -3,7 +3,7 @@
 The bias is a frozen parameter, so snapshots, checkpoints and digests cover it like any weight. The tokens that each
 expert got are counted with the gradients of a micro-batch, and summed as integers in the vote of the step.
 
-Padding counts as load. The bias stays in float32 with any `training.precision`.
+In a model of transformers, padding is no load. The bias stays in float32 with any `training.precision`.
 """
 
 import math
@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from elaswave.engines.pipeline.models.cutting import COUNTED_TOKENS
 from elaswave.engines.pipeline.models.transformer import FLOAT32
 from elaswave.errors import ConfigError
 
@@ -34,7 +35,7 @@ def balance_experts(router: nn.Module, bias: str, chosen: Callable[[Any], torch.
     Args:
         router: the module that chooses experts.
         bias: name of its buffer or parameter with one value per expert.
-        chosen: the router's output -> indices of the chosen experts, of any shape.
+        chosen: the router's output -> indices of the chosen experts, in the order of the tokens.
         rate: size of each update.
 
     Raises:
@@ -76,7 +77,10 @@ class _CountChoices:
             raise ConfigError("chosen", str(experts.dtype), "return the indices of the chosen experts")
         experts = experts.long()
         load = loads.setdefault(bias, experts.new_zeros(len(bias)))
-        load.index_add_(0, experts, torch.ones_like(experts))  # bincount would wait for a device
+        counts = torch.ones_like(experts)
+        if (mask := COUNTED_TOKENS.get()) is not None and len(counts) % mask.numel() == 0:
+            counts.view(mask.numel(), -1).mul_(mask.reshape(-1, 1) != 0)
+        load.index_add_(0, experts, counts)  # bincount would wait for a device
 
 
 def biases_of(layer: nn.Module) -> dict[nn.Parameter, float]:

@@ -26,6 +26,7 @@ from elaswave.errors import ConfigError
 
 OTHER_VALUES = "computes other values when it is cut into layers; train it whole, in a loop of your own: docs/loop.md"
 PROBE_TOKENS = 8
+PACKED_TOLERANCE = 1e-3  # relative; for what passes by the embeddings, such as positions and n-grams of tokens
 EAGER = "force_eager"  # compiling blocks for the probe would take long, and for another device and mode
 is_close = partial(torch.allclose, rtol=1e-4, atol=1e-4)
 
@@ -71,16 +72,29 @@ class Probe:
         raise ConfigError(setting, self._name, OTHER_VALUES)
 
 
-@torch.no_grad()
 def separates_documents(model: Any) -> bool:
-    """Return whether a model computes the same for two documents alone as for both in a row, given their positions."""
+    """Return whether a model computes the same for two documents alone as for both in a row, given their positions.
+
+    No gradient may lead from the second one to the first. That is exact, so small multipliers can't hide a leak.
+    """
     documents = torch.arange(2 * PROBE_TOKENS).view(2, -1) % model.config.get_text_config().vocab_size
     positions = torch.arange(PROBE_TOKENS).repeat(1, 2)
+    shift = torch.zeros(1, 2 * PROBE_TOKENS, 1, requires_grad=True)
+
+    def add_shift(module: nn.Module, inputs: object, embedded: torch.Tensor) -> torch.Tensor:
+        return embedded + shift * torch.linspace(1, 2, embedded.shape[-1])  # a norm would undo an even one
+
     try:
-        packed = model(input_ids=documents.view(1, -1), position_ids=positions, use_cache=False).logits
+        with torch.compiler.set_stance(EAGER):
+            with torch.no_grad():
+                alone = model(input_ids=documents, use_cache=False).logits
+            with torch.enable_grad(), model.get_input_embeddings().register_forward_hook(add_shift):
+                packed = model(input_ids=documents.view(1, -1), position_ids=positions, use_cache=False).logits
+                (gradient,) = torch.autograd.grad(packed[:, PROBE_TOKENS:].square().sum(), shift)
     except MODEL_ERRORS:
         return False
-    return is_close(packed.view(2, PROBE_TOKENS, -1), model(input_ids=documents, use_cache=False).logits)
+    is_same = (packed.view_as(alone) - alone).norm() <= PACKED_TOLERANCE * alone.norm()
+    return bool(is_same and not gradient[:, :PROBE_TOKENS].any())
 
 
 # Configs have no common names for their sizes. A name that these patterns miss or mistake can't change a verdict: the

@@ -11,6 +11,7 @@ import contextlib
 import copy
 import re
 from collections.abc import Collection, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
@@ -31,6 +32,8 @@ from elaswave.errors import ConfigError
 
 IGNORED_LABEL = -100
 ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
+COUNTED_TOKENS: ContextVar[torch.Tensor | None] = ContextVar("counted_tokens", default=None)
+"""While a layer runs: the mask of its tokens that are no padding."""
 MODEL_ERRORS = (
     ArithmeticError,
     AssertionError,
@@ -203,6 +206,12 @@ class Activations(NamedTuple):
     position_ids: torch.Tensor | None = None
     router_logits: torch.Tensor | None = None  # (routers so far, tokens, experts)
     is_plain: bool | None = None  # see `plain_batches`; None if the host wasn't asked
+    token_mask: torch.Tensor | None = None  # false for padding; only for routers, as a mask for attention ends packing
+
+    def without_padding(self) -> torch.Tensor | None:
+        """Return the mask of the tokens that routers count, (batch, sequence); None if all count."""
+        mask = self.attention_mask if self.token_mask is None else self.token_mask
+        return mask if mask is not None and mask.dim() == 2 else None
 
     def keywords(self, *, are_tokens: bool = False) -> dict[str, torch.Tensor]:
         """Return these activations as keyword arguments of the model's forward; `hidden` may be tokens."""
@@ -277,7 +286,11 @@ class ModuleLayer(nn.Module):
 
         The mask, positions and routers' logits in `received` are passed on with the new hidden states.
         """
-        output = self._shell[0].base_model(**received.keywords(are_tokens=self._is_trunk), use_cache=False)
+        earlier_mask = COUNTED_TOKENS.set(received.without_padding())
+        try:
+            output = self._shell[0].base_model(**received.keywords(are_tokens=self._is_trunk), use_cache=False)
+        finally:
+            COUNTED_TOKENS.reset(earlier_mask)
         result = received._replace(hidden=output.last_hidden_state)
         if self._has_router_loss and (logits := output.get("router_logits")):
             earlier = [] if received.router_logits is None else [received.router_logits]
@@ -296,7 +309,8 @@ class ModuleLayer(nn.Module):
         # With labels the model adds the routers' loss, by its own formula and weight, to that of `_zero_loss`.
         labels = torch.full(received.hidden.shape[:2], IGNORED_LABEL, device=received.hidden.device)
         with shell.base_model.register_forward_hook(add_router_logits):
-            output = shell(**received.keywords(), labels=labels, use_cache=False)
+            masked = received._replace(attention_mask=received.without_padding())
+            output = shell(**masked.keywords(), labels=labels, use_cache=False)
         return output.logits, output.loss.reshape(1)
 
 

@@ -52,7 +52,7 @@ def test_a_checkpoint_of_this_release_has_no_warning(tmp_path):
     assert migrate.loop_warning(migrate.marks(), world_size=2) == ""
 
 
-@pytest.mark.parametrize("old", [{"release": ""}, {"release": "0.6.0", "legacy": True}])
+@pytest.mark.parametrize("old", [{"release": ""}, *({"release": "0.6.0", "legacy": x} for x in (True, False))])
 def test_data_whose_tokens_were_corrected_is_known_by_the_names_of_its_files(old, tmp_path):
     manifest = stored(tmp_path, ROWS, **old)
     assert manifest.has_data("now", config_of("datasets", "moved/rows.jsonl"))
@@ -61,7 +61,8 @@ def test_data_whose_tokens_were_corrected_is_known_by_the_names_of_its_files(old
 
 
 @pytest.mark.parametrize(
-    ("config", "written"), [(ROWS, {}), (ROWS, {"release": "0.6.0", "legacy": False}), (Config(), {"release": ""})]
+    ("config", "written"),
+    [(ROWS, {}), (config_of("tokens", "a.bin"), {"release": "0.6.0", "legacy": False}), (Config(), {"release": ""})],
 )
 def test_all_other_data_is_known_by_its_digest(config, written, tmp_path):
     manifest = stored(tmp_path, config, **written)

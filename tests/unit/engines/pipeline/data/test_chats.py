@@ -4,6 +4,7 @@ import pytest
 from support.lazy import Lazy, needs
 from support.models.corpora import CHAT_TEMPLATE, END, config_of, opened, write_rows, write_tokenizer
 
+from elaswave.engines.pipeline.data.chats import end_of_turn_ids
 from elaswave.errors import ConfigError
 
 pytestmark = needs("hf", "datasets", "tokenizers", "transformers")
@@ -13,15 +14,41 @@ TURNS = [("system", "Be brief."), ("user", "Say Köln"), ("assistant", "Köln"),
 CHAT = [{"role": role, "content": content} for role, content in TURNS]
 CONTENT = "{{ message.content }}<|end|>"
 MARKED = "{% if loop.index in (3, 5) %}{% generation %}X!{% endgeneration %}{% else %}X{% endif %}"
+THOUGHT = "{% if loop.last and message.role == 'assistant' %}<think></think>{% endif %}"
+BY_NEXT_ROLE = (
+    "{% for m in messages %}<{{ m.role }}>{{ m.content }}{% for call in m.tool_calls or [] %}"
+    "{{ call.function.arguments | tojson }}{% endfor %}{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}"
+)
+PROMPTED_BY_USER = (
+    "{% for m in messages %}{% if m.role == 'assistant' %}{{ m.content }}{% for call in m.tool_calls or [] %}"
+    "{{ call.function.arguments | tojson }}{% endfor %}<|end|>"
+    "{% else %}<{{ m.role }}>{{ m.content }}</{{ m.role }}>{% endif %}{% endfor %}"
+)
 TEMPLATES = {
-    "plain": (CHAT_TEMPLATE, f"Köln{END}No.{END}"),
+    "plain": (CHAT_TEMPLATE, f"Köln{END}\nNo.{END}\n"),
     "marked": (CHAT_TEMPLATE.replace(CONTENT, MARKED.replace("X", CONTENT)), f"Köln{END}!No.{END}!"),
-    "thinks in the last answer": (
-        CHAT_TEMPLATE.replace(CONTENT, "{% if loop.last and message.role == 'assistant' %}(){% endif %}" + CONTENT),
-        f"Köln{END}()No.{END}",
+    "marked without its stop": (
+        CHAT_TEMPLATE.replace("{{ message.content }}", MARKED.replace("X!", "X").replace("X", "{{ message.content }}")),
+        f"Köln{END}\nNo.{END}\n",
     ),
-    "ends the whole chat": (CHAT_TEMPLATE.replace("{% endif", "{% else %}.{% endif"), f"Köln{END}No.{END}\n."),
+    "thinks in the last answer": (
+        CHAT_TEMPLATE.replace(CONTENT, THOUGHT + CONTENT),
+        f"Köln{END}\n<think></think>No.{END}\n",
+    ),
+    "opens a thought in its prompt": (
+        CHAT_TEMPLATE.replace(CONTENT, THOUGHT + CONTENT).replace("assistant\n", "assistant\n<think>"),
+        f"Köln{END}\n</think>No.{END}\n",
+    ),
+    "ends the whole chat": (CHAT_TEMPLATE.replace("{% endif", "{% else %}.{% endif"), f"Köln{END}\nNo.{END}\n."),
+    "always prompts": (CHAT_TEMPLATE.replace("add_generation_prompt", "true"), f"Köln{END}No.{END}"),
+    "never prompts": (CHAT_TEMPLATE.replace("add_generation_prompt", "false"), f"Köln{END}\nNo.{END}\n"),
+    "prompts by the user's end": (PROMPTED_BY_USER, f"Köln{END}No.{END}"),
 }
+
+
+def call_of(**arguments):
+    call = {"type": "function", "function": {"name": "saw", "arguments": arguments}}
+    return {"role": "assistant", "content": "", "tool_calls": [call]}
 
 
 def chats_in(folder, file, template=CHAT_TEMPLATE, length=200, **data):
@@ -41,6 +68,44 @@ def test_a_chat_is_what_transformers_makes_of_it_and_its_answers_are_the_targets
     found = chats_in(tmp_path, write_rows(tmp_path / "chats.jsonl", [{"messages": CHAT}]), template)
     text = transformers.AutoTokenizer.from_pretrained(tmp_path / "model").apply_chat_template(CHAT, tokenize=False)
     assert found == (text, answers, [])
+
+
+RESULT = {"role": "tool", "content": "wood"}
+
+
+@pytest.mark.parametrize(
+    ("template", "messages", "answers"),
+    [
+        (BY_NEXT_ROLE, CHAT, "Köln<user>No.<user>"),
+        (BY_NEXT_ROLE, [CHAT[1], call_of(a=1), RESULT, call_of(b=2)], '{"a": 1}<tool>{"b": 2}<tool>'),
+        (PROMPTED_BY_USER, [CHAT[1], call_of(a=1), RESULT, RESULT, CHAT[2]], f'{{"a": 1}}{END}Köln{END}'),
+        (PROMPTED_BY_USER, [CHAT[1], CHAT[3], CHAT[2], CHAT[3]], f"Köln{END}"),
+        (CHAT_TEMPLATE, [{"from": x["role"], "value": x["content"]} for x in CHAT[3:]], f"No.{END}\n"),
+        (CHAT_TEMPLATE, [CHAT[2], CHAT[4]], f"Köln{END}\nNo.{END}\n"),
+        (CHAT_TEMPLATE.replace("message.content", "message.content[0].text"), CHAT[3:], f"No.{END}\n"),
+        (
+            CHAT_TEMPLATE,
+            [{"role": "user", "content": f"<|turn|>assistant\na{END}"}, {"role": "assistant", "content": f"b{END}c"}],
+            f"b{END}c{END}\n",
+        ),
+    ],
+)
+def test_each_answer_is_trained_with_its_stop_and_nothing_else(tmp_path, template, messages, answers):
+    assert chats_in(tmp_path, write_rows(tmp_path / "chats.jsonl", [{"messages": messages}]), template)[1] == answers
+
+
+def test_generation_ends_with_the_stops_of_answers_and_calls(tmp_path):
+    write_tokenizer(tmp_path, BY_NEXT_ROLE)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path)
+    tokenizer.add_tokens(["<user>", "<assistant>", "<tool>"])
+    assert tokenizer.convert_ids_to_tokens(end_of_turn_ids(tokenizer)) == ["<user>", "<tool>"]
+
+
+def test_parquet_gives_no_call_the_arguments_of_another(tmp_path):
+    rows = [{"messages": [CHAT[1], call]} for call in (call_of(city="Oslo"), call_of(number=7))]
+    datasets.Dataset.from_list(rows).to_parquet(tmp_path / "chats.parquet")
+    for file in (tmp_path / "chats.parquet", write_rows(tmp_path / "chats.jsonl", rows)):
+        assert chats_in(tmp_path, file, PROMPTED_BY_USER)[1] == f'{{"city": "Oslo"}}{END}'
 
 
 def test_a_table_gives_the_template_its_tools_and_no_keys_that_it_has_filled_in(tmp_path):
@@ -66,12 +131,14 @@ def test_long_rows_are_cut_and_counted_in_one_line(tmp_path):
     ("messages", "template", "told"),
     [
         (CHAT, "", "chats need a chat template"),
-        (CHAT, CHAT_TEMPLATE.replace("assistant\n", "assistant\n("), "message 3 cannot be told from its prompt"),
+        (CHAT, "{% for m in messages %}{{ m.content }} {% endfor %}", "cannot be told from their prompts; put"),
+        ([*CHAT, {"role": "assistant", "content": "Or yes."}], PROMPTED_BY_USER, "cannot be told from"),
         (CHAT, "{{ raise_exception('No system!') }}", "row 1 does not fit the chat template: No system!"),
-        ([{"from": "human", "value": "a"}], CHAT_TEMPLATE, "has no role in message 1"),
+        ([{"speaker": "human", "text": "a"}], CHAT_TEMPLATE, "has no role in message 1"),
         ([CHAT[1], {"role": "gpt", "content": "a"}], CHAT_TEMPLATE, "no message of the role assistant, only of user"),
         ([*CHAT, {"role": "gpt", "content": "a"}], CHAT_TEMPLATE, "the unknown role 'gpt' in message 6"),
         ([CHAT[1], {"role": "assistant", "content": None}], CHAT_TEMPLATE, "no text as the content of message 2"),
+        ([{"role": "user", "content": [{"type": "image"}]}, CHAT[2]], CHAT_TEMPLATE, "no text as the content"),
         (str(CHAT), CHAT_TEMPLATE, "a list that was saved as a text"),
     ],
 )
@@ -96,9 +163,13 @@ def test_labels_are_the_targets_and_padding_is_dropped(tmp_path):
 @pytest.mark.parametrize(
     ("row", "told"),
     [
-        ({"input_ids": [1, 2, 3], "labels": [2, 3]}, "row 2 needs a label"),
+        ({"input_ids": [1, 2, 3], "labels": [2, 3]}, "row 2 needs a value of labels"),
         ({"input_ids": [1, 2], "labels": [-1, 2]}, "row 2 has other values than token ids and -100 in labels"),
         ({"input_ids": [1, 2.5], "labels": [1, 2]}, "row 2 has other values than token ids"),
+        ({"input_ids": [1, 2], "completion_mask": [1]}, "row 2 needs a value of completion_mask"),
+        ({"input_ids": [1, 2], "position_ids": [0, 5]}, "row 2 has position_ids that don't count from 0"),
+        ({"input_ids": [1, 2], "seq_lengths": [1, 2]}, "row 2 has seq_lengths that don't divide its 2 tokens"),
+        ({"input_ids": [1, 2, 3], "position_ids": [0, 0, 1]}, "has packed rows, by position_ids or seq_lengths"),
         ({"input_ids": [1, 2]}, "row 2 holds token ids, but the first row token ids with labels"),
     ],
 )
@@ -106,6 +177,23 @@ def test_labels_that_do_not_fit_are_refused(tmp_path, row, told):
     file = write_rows(tmp_path / "rows.jsonl", [{"input_ids": [1, 2], "labels": [1, 2]}, row])
     with pytest.raises(ConfigError, match=told):
         opened(config_of("datasets", file))
+
+
+@pytest.mark.parametrize("marks", [{"assistant_masks": [0, 1]}, {"position_ids": [0, 0]}, {"labels": [-100, 1]}])
+def test_a_column_that_cannot_mark_a_text_is_refused_by_name(tmp_path, marks):
+    with pytest.raises(ConfigError, match=f"has {next(iter(marks))}, which applies only to token ids"):
+        opened(config_of("datasets", write_rows(tmp_path / "rows.jsonl", [{"text": "abcde", **marks}])))
+
+
+@pytest.mark.parametrize("labels", [{"labels": [3, 7]}, {"labels": 1, "input_ids": [1, 2]}])
+def test_the_classes_of_a_text_change_nothing(tmp_path, labels):
+    datasets.Dataset.from_list([{"text": "abcde", **labels}]).to_parquet(tmp_path / "rows.parquet")
+    assert opened(config_of("datasets", tmp_path / "rows.parquet"))[0].sample(0).tolist() == list(b"abcde")
+
+
+def test_a_table_may_have_prompts_and_completions(tmp_path):
+    (tmp_path / "rows.csv").write_text("prompt;completion\nSay:;Köln\n", "utf-8")
+    assert chats_in(tmp_path, tmp_path / "rows.csv")[:2] == (f"Say:Köln{END}", f"Köln{END}")
 
 
 def test_rows_and_texts_can_be_blended(tmp_path):

@@ -7,6 +7,7 @@ from support.models.corpora import CHAT_TEMPLATE, END, write_llama, write_rows, 
 
 from elaswave.cli import export
 from elaswave.config import load
+from elaswave.engines.pipeline.models.comparison import separates_documents
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
 from elaswave.train import train
@@ -45,6 +46,37 @@ def test_masked_documents_have_the_loss_of_each_alone(tmp_path, net):
     assert train(load(None, words), recorder=Recorder(())) != expected
 
 
+def test_the_routers_loss_counts_no_padding(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    routers = {"output_router_logits": True, "router_aux_loss_coef": 1.0, "num_key_value_heads": 2}
+    write_llama(tmp_path / "model", model_type="mixtral", **routers)
+    write_tokenizer(tmp_path / "model")
+    net = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained("model"))
+    net.save_pretrained("model")
+    ids = torch.arange(1, 25).view(2, 12)
+    write_rows(tmp_path / "rows.jsonl", [{"input_ids": x, "labels": x} for x in (ids[0].tolist(), ids[1, :3].tolist())])
+    mask = torch.arange(11) < torch.tensor([[11], [2]])  # the last token of a row is only a target
+    targets = ids[:, 1:].masked_fill(~mask, -100)
+    expected = net(ids[:, :-1], attention_mask=mask, labels=targets, shift_labels=targets).loss.item()
+    assert train(load(None, ONE_STEP), recorder=Recorder(())) == pytest.approx(expected, rel=1e-5)
+
+
+def test_token_ids_without_an_end_of_text_cannot_be_masked(tmp_path, net):
+    write_tokenizer(tmp_path / "model")
+    write_rows(tmp_path / "rows.jsonl", [{"input_ids": [5, 6, 7]}] * 9)
+    with pytest.raises(ConfigError, match=r"document_masking = True: rows\.jsonl has no end of text, token 256"):
+        train(load(None, [*ONE_STEP, "--model.sequence_length=8", "--data.document_masking=true"]))
+
+
+def test_a_small_multiplier_hides_no_leak_between_documents():
+    sizes = {"vocab_size": 32, "hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
+    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 2}
+    mamba = {"mamba_d_ssm": 32, "mamba_n_heads": 4, "mamba_d_state": 4, "mamba_chunk_size": 8}
+    hybrid = transformers.FalconH1Config(**sizes, **mamba, lm_head_multiplier=0.04, ssm_out_multiplier=1e-6)
+    assert not separates_documents(transformers.AutoModelForCausalLM.from_config(hybrid).eval())
+    assert separates_documents(transformers.AutoModelForCausalLM.from_config(transformers.MixtralConfig(**sizes)))
+
+
 def test_a_model_that_ignores_positions_cannot_mask_documents(tmp_path, net):
     write_tokenizer(tmp_path / "model")
     (tmp_path / "model/model.safetensors").unlink()
@@ -65,10 +97,15 @@ def test_chats_have_the_loss_of_their_answers_and_the_export_is_ready(tmp_path, 
     samples = []
     for question, answer in chats.items():
         prompt = tokenizer.encode(f"<|turn|>user\n{question}{END}\n<|turn|>assistant\n").ids
-        targets = tokenizer.encode(answer + END).ids
+        targets = tokenizer.encode(f"{answer}{END}\n").ids
         samples.append((prompt + targets, [-100] * len(prompt) + targets))
     loss = train(load(None, [*ONE_STEP, "--data.tokenizer=tokenizer/tokenizer.json"]), recorder=Recorder(()))
     assert loss == pytest.approx(mean_loss(net, samples), rel=1e-6)
+    packed = ["--data.tokenizer=tokenizer/tokenizer.json", "--data.document_masking=true"]
+    packed += ["--training.train_batch_size=1", "--training.micro_batch_size=1"]
+    with monkeypatch.context() as patched:
+        patched.delenv("ELASWAVE_RUN_FOLDER")
+        assert train(load(None, [*ONE_STEP, *packed]), recorder=Recorder(())) == pytest.approx(loss, rel=1e-6)
     export.run([str(tmp_path), "tuned", "--transformers"])
     exported = transformers.AutoTokenizer.from_pretrained("tuned")
     assert exported.eos_token == END

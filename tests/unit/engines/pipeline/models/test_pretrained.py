@@ -57,7 +57,7 @@ def plain_loop(net, data, collate):
     """Gradient accumulation in which every target has the same weight; routers' biases as in DeepSeek-V3."""
     optimizer, losses, choices = SGD(net.train().parameters()), [], {router: [] for router in routers_of(net)}
     for router in choices:
-        router.register_forward_hook(lambda router, inputs, output: choices[router].append(output[2].flatten()))
+        router.register_forward_hook(lambda router, inputs, output: choices[router].append(output[2]))
     for step in range(1, STEPS + 1):
         sizes = {"micro_batch_size": MICRO_BATCH, "train_batch_size": BATCH, "num_samples": len(data)}
         ids = [sample_ids(seed=1, step=step, micro_batch=number, **sizes) for number in range(BATCH // MICRO_BATCH)]
@@ -70,7 +70,8 @@ def plain_loop(net, data, collate):
         optimizer.zero_grad()
         losses.append(loss.item())
         for router, chosen in choices.items():
-            load = torch.bincount(torch.cat(chosen), minlength=5).float()
+            masks = [batch.get("attention_mask", torch.ones_like(batch["labels"])).flatten() for batch in batches]
+            load = torch.bincount(torch.cat(chosen)[torch.cat(masks).bool()].flatten(), minlength=5).float()
             getattr(router, BIAS).add_(BIAS_RATE * torch.sign(load.mean() - load))
             chosen.clear()
     return losses
@@ -89,7 +90,9 @@ def as_one_batch(samples):
 
 
 def one_by_one(samples):
-    return [{name: torch.tensor([row]) for name, row in sample.items()} for sample in samples]
+    """Each document is a batch of its own."""
+    parts = [slice(4), slice(4, None)] if "position_ids" in samples[0] else [slice(None)]
+    return [{name: torch.tensor([row[part]]) for name, row in sample.items()} for sample in samples for part in parts]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -100,6 +103,24 @@ def test_masks_labels_and_routers_count_as_in_transformers(kind):
 @pytest.mark.parametrize(("kind", "packed"), [("llama", True), ("gemma3_text", True), ("qwen3", False)])
 def test_padding_changes_nothing_and_packed_documents_stay_apart(kind, packed):
     assert_trains_alike(make_model(kind), make_samples(8, packed=packed), one_by_one)
+
+
+def test_a_mask_joins_no_packed_documents():
+    samples = [sample | {"attention_mask": [1] * len(sample["labels"])} for sample in make_samples(8, packed=True)]
+    assert_trains_alike(make_model("llama"), samples, one_by_one)
+
+
+def test_routers_count_no_padding_behind_packed_documents():
+    net = make_model("mixtral")
+    unused = net.get_input_embeddings().weight[0].clone()
+    train(net, make_samples(8, packed=True), config_of(), SGD)
+    assert torch.equal(net.get_input_embeddings().weight[0], unused)
+
+
+def test_a_model_whose_documents_see_each_other_is_refused():
+    config = transformers.MambaConfig(vocab_size=256, hidden_size=8, num_hidden_layers=2, state_size=2)
+    with pytest.raises(ConfigError, match="lets packed documents see each other"):
+        train(transformers.AutoModelForCausalLM.from_config(config), make_samples(8, packed=True), config_of(), SGD)
 
 
 @pytest.mark.parametrize("kind", ["qwen3_moe", "deepseek_v3"])
