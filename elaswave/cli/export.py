@@ -53,7 +53,7 @@ def _export(arguments: argparse.Namespace) -> int:
         why = f"remove it: {folder.name} is of a loop; its optimizers are in {folders.KEPT_FILE}, for torch.load"
         raise ConfigError(option, str(value), why)
     if arguments.transformers:
-        from elaswave.engines.pipeline.models.export import export_pretrained
+        from elaswave.engines.pipeline.export import export_pretrained
 
         print(f"the model of step {export_pretrained(folder, target).step}: {target}")
         return 0

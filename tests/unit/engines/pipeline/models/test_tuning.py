@@ -152,6 +152,34 @@ def test_a_config_json_that_names_flash_attention_trains_and_exports(folder):
     assert load("out")(ROWS).logits.isfinite().all()
 
 
+TEMPLATE = (
+    "{% for m in messages %}<{{ m.role }}> {{ m.content }} <turn_end> {% endfor %}"
+    "{% if add_generation_prompt %}<assistant>{% endif %}"
+)
+
+
+@pytest.mark.parametrize("lora", [None, ALL | {"modules_to_save": ["lm_head"]}], ids=["whole", "lora"])
+def test_an_export_answers_and_stops_at_the_end_of_its_turn(lora, folder):
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    special = ["<unknown>", "<start>", "<end>", "<user>", "<assistant>", "<turn_end>"]
+    words = Tokenizer(models.WordLevel({word: n for n, word in enumerate([*special, "ping", "pong"])}, "<unknown>"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    words.add_special_tokens(special)
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<end>", chat_template=TEMPLATE)
+    tokenizer.save_pretrained("base")
+    make_model("qwen3").save_pretrained("base")
+    chat = [{"role": "user", "content": "ping"}, {"role": "assistant", "content": "pong"}]
+    (folder / "chats.jsonl").write_text(json.dumps({"messages": chat}))
+    data = {"source": "datasets", "path": "chats.jsonl", "tokenizer": "base"}
+    tune(lora, data=data, training={"steps": 20}, optimizer={"lr": 0.02})
+    write_export()
+    options = {} if lora is None else {"generation_config": transformers.GenerationConfig.from_pretrained("out")}
+    prompt = tokenizer.apply_chat_template(chat[:1], add_generation_prompt=True, return_tensors="pt")["input_ids"]
+    answer = load("out").generate(prompt, max_new_tokens=5, **options)[0, prompt.shape[1] :]
+    assert tokenizer.convert_ids_to_tokens(answer) == ["pong", "<turn_end>"]
+
+
 def test_an_export_in_float32_does_not_claim_to_be_quantized(folder):
     save_config(folder / "base", "llama")
     edit_config(folder, quantization_config={"quant_method": "fp8", "weight_block_size": [16, 16]})

@@ -10,6 +10,7 @@ import torch
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.log import log
 from elaswave.config import Model, settings_in
+from elaswave.engines.pipeline.data.chats import end_of_turn_ids
 from elaswave.engines.pipeline.models import hub
 from elaswave.engines.pipeline.models.adapters import UNREPEATABLE_INITS, with_lora
 from elaswave.engines.pipeline.models.huggingface import import_transformers, read_config, weight_files_of
@@ -50,7 +51,9 @@ def export_pretrained(folder: Path, target: Path) -> Manifest:
     if manifest.model:
         trained = {id(state[name]) for name in manifest.shapes}
         read_buffers(folder, {name: value for name, value in state.items() if id(value) not in trained})
-        saved = _merged_if_needed(saved, manifest.model["adapters"])
+        if _needs_merging(manifest.model["adapters"]):
+            log.info("PEFT can't repeat this init_lora_weights on the original model, so the adapters are merged")
+            model = saved = saved.merge_and_unload()
     target.mkdir(parents=True, exist_ok=True)
     if named is not None and saved is model:
         model = saved = _with_towers(model, named, target)
@@ -58,9 +61,16 @@ def export_pretrained(folder: Path, target: Path) -> Manifest:
         vars(config).pop("quantization_config", None)  # all weights are float32
     file = manifest.setting("data", "tokenizer")
     tokenizer = _tokenizer(source, "" if manifest.model or file == manifest.setting("model", "path") else file)
-    if tokenizer is not None and not manifest.model:
-        _agree_on_end_of_text(model, tokenizer)
+    original_stops = _stops_of(model)
+    if tokenizer is not None:
+        if not manifest.model:
+            _agree_on_end_of_text(model, tokenizer)
+        _stop_at_end_of_turn(model, tokenizer)
     saved.save_pretrained(target)
+    if saved is not model and _stops_of(model) != original_stops:
+        model.generation_config.save_pretrained(target)
+        remedy = f"give generate the generation_config=GenerationConfig.from_pretrained({str(target)!r})"
+        log.warning(f"the original model doesn't stop where the adapter does, and PEFT can't tell it to; {remedy}")
     if tokenizer is None:
         log.warning(f"no tokenizer was found with the model {source!r}; save yours into {target}")
     else:
@@ -99,19 +109,26 @@ def _with_towers(model: Any, named: Model, target: Path) -> Any:
     return whole
 
 
-def _merged_if_needed(saved: Any, adapters: Mapping[str, Any]) -> Any:
-    """Return the whole model in place of adapters that fit only the frozen weights which their start has left."""
-    inits = [str(settings.get("init_lora_weights")) for settings in adapters.values()]
-    if not any(init.startswith(UNREPEATABLE_INITS) for init in inits):
-        return saved
-    log.info(f"PEFT can't repeat init_lora_weights = {inits[0]!r} on the original model, so the adapters are merged")
-    return saved.merge_and_unload()
+def _needs_merging(adapters: Mapping[str, Any]) -> bool:
+    """Return whether adapters fit only the frozen weights that their own start has left."""
+    return any(str(settings.get("init_lora_weights")).startswith(UNREPEATABLE_INITS) for settings in adapters.values())
+
+
+def _stops_of(model: Any) -> list[int]:
+    known = model.generation_config.eos_token_id
+    return known if isinstance(known, list) else [] if known is None else [known]
+
+
+def _stop_at_end_of_turn(model: Any, tokenizer: Any) -> None:
+    """Let a model also stop at the tokens with which its chat template ends an answer."""
+    stops = _stops_of(model)
+    if missing := [token for token in end_of_turn_ids(tokenizer) if token not in stops]:
+        model.generation_config.eos_token_id = [*stops, *missing]
 
 
 def _agree_on_end_of_text(model: Any, tokenizer: Any) -> None:
     """Let a config's model stop at the token that has ended its documents, and let the tokenizer name that token."""
-    known = model.generation_config.eos_token_id
-    stops = known if isinstance(known, list) else [] if known is None else [known]
+    stops = _stops_of(model)
     if tokenizer.eos_token_id is None:
         tokenizer.eos_token = tokenizer.convert_ids_to_tokens(stops[0]) if stops else None
     elif tokenizer.eos_token_id not in stops:
