@@ -13,7 +13,6 @@ from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 from elaswave.launch.worker import exit_report, foreign_launcher
 from elaswave.reports import sinks as extras
-from elaswave.reports.console import PlainProgress
 from elaswave.reports.sinks import (
     BackgroundSink,
     CallbackSink,
@@ -98,6 +97,8 @@ def open_recorder(
     if config.run.opentelemetry:
         sinks.append(SafeSink(OpenTelemetry(Path(folder).name if folder else config.run.name)))
     if config.run.progress and not is_followed():
+        from elaswave.reports.console import PlainProgress  # with all the reports, which no other worker needs
+
         knows_steps = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
         total_steps = config.training.steps if knows_steps else 0
         sinks.append(PlainProgress(total_steps, samples_per_step=config.training.train_batch_size))

@@ -5,12 +5,14 @@ import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
+from random import Random
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.files import write_file
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import Fault
 from elaswave.faults.scenario import Scenario, load, scenario_toml
+from elaswave.reports.ranks import RankState
 
 FOLDER = "faults"
 POLL_S = 0.2  # how often a worker looks for new scenarios
@@ -106,3 +108,24 @@ class FaultRequests:
                     (f"{name.removesuffix('.toml')}.{number}", fault) for number, fault in enumerate(faults)
                 ]
         return named_faults
+
+
+def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tuple[int, ...]:
+    """Return the ranks of a fault's victims in ascending order, or none if too few members match.
+
+    The salt tells faults of one seed apart.
+    """
+    nodes = list(dict.fromkeys(member.node_id for member in members))
+    candidates = [
+        member.rank
+        for member in members
+        if (not fault.ranks or member.rank in fault.ranks)
+        and (fault.stage is None or member.stage == fault.stage)
+        and (fault.node is None or nodes.index(member.node_id) == fault.node)
+        and (fault.holder is None or fault.holder in member.copied_ranks)
+    ]
+    if fault.random is None:
+        return tuple(candidates)
+    if len(candidates) < fault.random:
+        return ()
+    return tuple(sorted(Random(f"{fault.seed} {salt}").sample(candidates, fault.random)))

@@ -8,37 +8,15 @@ from random import Random
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.log import log
-from elaswave.faults.coordination import claim, ranks_hit, request_faults
+from elaswave.faults.coordination import choose_victims, claim, ranks_hit, request_faults
 from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
 from elaswave.faults.scenario import Scenario
-from elaswave.reports.ranks import RankState
 from elaswave.reports.state import RunState
 from elaswave.run import event_fields
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
 
 NEEDS_ELASTIC_JOB = "needs an elastic job, and all processes of this script restart after a failure"
-
-
-def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tuple[int, ...]:
-    """Return the ranks of a fault's victims in ascending order, or none if too few members match.
-
-    The salt tells faults of one seed apart.
-    """
-    nodes = list(dict.fromkeys(member.node_id for member in members))
-    candidates = [
-        member.rank
-        for member in members
-        if (not fault.ranks or member.rank in fault.ranks)
-        and (fault.stage is None or member.stage == fault.stage)
-        and (fault.node is None or nodes.index(member.node_id) == fault.node)
-        and (fault.holder is None or fault.holder in member.copied_ranks)
-    ]
-    if fault.random is None:
-        return tuple(candidates)
-    if len(candidates) < fault.random:
-        return ()
-    return tuple(sorted(Random(f"{fault.seed} {salt}").sample(candidates, fault.random)))
 
 
 def describe_miss(fault: Fault, number: int, hit_ranks: Collection[int]) -> str | None:

@@ -13,8 +13,15 @@ from elaswave.base.grouping import grouped
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
 from elaswave.errors import ConfigError, LaunchError
-from elaswave.faults.coordination import FaultRequests, agree_on_victims, claim, is_claimed, is_released, ranks_hit
-from elaswave.faults.external_injector import choose_victims
+from elaswave.faults.coordination import (
+    FaultRequests,
+    agree_on_victims,
+    choose_victims,
+    claim,
+    is_claimed,
+    is_released,
+    ranks_hit,
+)
 from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.scenario import FAULTS, Scenario, check_engine, load
 from elaswave.reports.ranks import RankState

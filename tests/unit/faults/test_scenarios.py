@@ -16,8 +16,8 @@ from support.set_clock import SetClock
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, Model
 from elaswave.errors import ConfigError
-from elaswave.faults.coordination import FaultRequests, agree_on_victims, request_faults
-from elaswave.faults.external_injector import ExternalInjector, choose_victims
+from elaswave.faults.coordination import FaultRequests, agree_on_victims, choose_victims, request_faults
+from elaswave.faults.external_injector import ExternalInjector
 from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
 from elaswave.faults.scenario import Fault, Scenario, Victim, What, check_engine, check_limits, limits_of, load
