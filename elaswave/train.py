@@ -39,14 +39,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _train(argv: Sequence[str]) -> None:
     """Load and complete the config of the command line, and train."""
     from elaswave.config import load_command
-    from elaswave.engines.pipeline.data.sources import warn_of_newer_files
+    from elaswave.engines.pipeline.data.sources import refuse_newer_files
     from elaswave.engines.pipeline.models.completion import complete
     from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
     from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, create, current_run_folder, parent_of_runs
 
     refuse_separate_copies()
     config = complete(load_command(argv, "elaswave.train"), current_run_folder())
-    warn_of_newer_files(config, current_run_folder(), _tell_once)
+    refuse_newer_files(config, current_run_folder())
     from elaswave.core import session  # import torch only after the config was checked
     from elaswave.faults.injector import open_probe
 

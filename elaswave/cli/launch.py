@@ -12,7 +12,6 @@ from pathlib import Path
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.base.formatting import counted
-from elaswave.base.log import log
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, workers_per_agent
 from elaswave.cli.arguments import Parser, int_at_least
@@ -21,7 +20,7 @@ from elaswave.cli.run import job_variables
 from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file, load
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
-from elaswave.engines.pipeline.data.sources import warn_of_newer_files
+from elaswave.engines.pipeline.data.sources import refuse_newer_files
 from elaswave.engines.pipeline.models.completion import complete
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
@@ -100,7 +99,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     elif arguments.faults is not None:
         preflight.check_faults(arguments.faults, config, arguments.workers, agents, arguments.hosts)
     port = preflight.usable_port(arguments.port)
-    warn_of_newer_files(config, run, log.warning)
+    refuse_newer_files(config, run)
     rehearse(config, say)
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(Hosts(arguments.hosts)) if arguments.hosts else None

@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -16,13 +17,14 @@ from elaswave.engines.pipeline.data.columns import IGNORED
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
 from elaswave.engines.pipeline.data.packing import pack
 from elaswave.engines.pipeline.data.token_cache import Rows
-from elaswave.engines.pipeline.data.token_files import Shards
+from elaswave.engines.pipeline.data.token_files import PROBED_SHARDS, Shards
 from elaswave.engines.pipeline.data.token_folders import in_words
 from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
 from elaswave.engines.pipeline.models import hub
 from elaswave.engines.pipeline.models.completion import checkpoint_with_same_files
 from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokenizer
 from elaswave.errors import ConfigError
+from elaswave.launch.command import MAY_DIFFER, may_differ
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 SCAN_TOKENS = 1 << 22  # tokens to check before the run; the others are checked when they are used
@@ -225,15 +227,21 @@ def digest_of(tokens: np.ndarray | Shards) -> str:
     return digest.hexdigest()[:16]
 
 
-def warn_of_newer_files(config: Config, run_folder: Path | None, tell: Tell) -> None:
-    """Tell of files of tokens that were modified after the checkpoint to resume from; `digest_of` may miss that."""
+def refuse_newer_files(config: Config, run_folder: Path | None) -> None:
+    """Raise ConfigError for files of tokens that are newer than the checkpoint, if `digest_of` may miss a change."""
     paths = [path_or_bundled(source.path) for source in trained_sources(config) if source.kind == "tokens"]
     checkpoint = checkpoint_with_same_files(config, run_folder) if paths else None
-    if checkpoint is None:
+    if checkpoint is None or may_differ("contents", os.environ):
         return
-    with contextlib.suppress(ConfigError, OSError):  # reported when the data are opened
+    try:
         saved_s = (checkpoint / MANIFEST_FILE).stat().st_mtime
         files = [file for path in paths for file in files_of("tokens", path, TRAIN, ignore)]
-        if newer := [file for file in files if file.stat().st_mtime > saved_s]:
-            which = f"{newer[0]} and {len(newer) - 1:,} more files were" if newer[1:] else f"{newer[0]} was"
-            tell(f"{which} modified after {checkpoint.name} was saved; unless that was a copy, results will differ")
+        stats = {file: file.stat() for file in files}
+    except (ConfigError, OSError):  # reported when the data are opened
+        return
+    size_max = DIGEST_BLOCKS * DIGEST_BLOCK_TOKENS // max(1, len(files))
+    is_covered = len(files) <= PROBED_SHARDS and all(stat.st_size <= size_max for stat in stats.values())
+    if not is_covered and (newer := [file for file, stat in stats.items() if stat.st_mtime > saved_s]):
+        which = f"{newer[0]} and {len(newer) - 1:,} more files were" if newer[1:] else f"{newer[0]} was"
+        remedy = f"copy such files with their times, or set {MAY_DIFFER}=contents to go on with them"
+        raise ConfigError("checkpoint.resume", str(checkpoint), f"{which} modified after it was saved; {remedy}")
