@@ -250,7 +250,7 @@ class Accelerator(accelerate.Accelerator):
             remedy = "set dispatch_batches=False"
             raise NotElastic("DataLoader.dataset", type(loader.dataset).__name__, DISPATCHED, remedy)
         if own_slicing is not None and self.__training.data_ranks > 1:
-            role.refuse(NotElastic("slice_fn_for_dispatch", "given", "is not called", "set dispatch_batches=False"))
+            raise NotElastic("slice_fn_for_dispatch", "given", "is not called", "set dispatch_batches=False")
 
     def __loops_over(self, loader: Any, *, is_dispatched: bool) -> Loader:
         """Return the `Loader` that runs the training and evaluation loops over one of the script's loaders."""
@@ -302,7 +302,7 @@ class Accelerator(accelerate.Accelerator):
         Pass the loss of the batch alone; a full step's gradient is the mean over its batches.
         """
         if self.gradient_accumulation_steps > 1 and not self.__asks_to_accumulate:
-            role.refuse(NotElastic("gradient_accumulation_steps", self.gradient_accumulation_steps, *NOT_ACCUMULATED))
+            raise NotElastic("gradient_accumulation_steps", self.gradient_accumulation_steps, *NOT_ACCUMULATED)
         self.__save_count.of_rank.saves = self.__saves  # a worker that has joined between steps has no own count
         factor = self.__training.loss_factor
         # An option of DeepSpeed's `backward`: whether to divide by the accumulation steps.

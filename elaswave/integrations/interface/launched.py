@@ -233,7 +233,7 @@ def _has_framework() -> bool:
 role = Role(starts_as_main)
 world = World(role)
 local_ranks = LocalRanks(world, role)
-rank_loading = RankLoading(world, role)
+rank_loading = RankLoading(world)
 evaluations = ScriptEvaluations(world, role)
 default_group = DefaultGroup(world, has_framework=_has_framework)
 

@@ -7,7 +7,6 @@ from typing import Any
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.places import ImitatedRank
-from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.world import World
 from elaswave.script.data.streams import NO_BATCH
 
@@ -20,9 +19,8 @@ WHILE_LOADING = (
 class RankLoading:
     """Loads data as a given rank."""
 
-    def __init__(self, world: World, role: Role) -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
-        self._role = role
 
     def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
         """Iterate over a stream whose code sees this rank and the world size, also in a loader's processes."""
@@ -35,7 +33,7 @@ class RankLoading:
     def _gather_while_loading(self, name: str, value: Any) -> list[Any]:
         """Let a barrier pass during data loading, and refuse any other collective."""
         if name != "barrier":
-            self._role.refuse(NotElastic("a collective", name, *WHILE_LOADING))
+            raise NotElastic("a collective", name, *WHILE_LOADING)
         return [value] * self._world.job_size
 
 

@@ -10,13 +10,11 @@ from contextlib import contextmanager
 
 from elaswave.base.log import Notices, log
 from elaswave.core.interim import interim_membership
-from elaswave.errors import ConfigError
 from elaswave.integrations.ranks.ranks import supply_ranks
 from elaswave.job import Job
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
-from elaswave.launch.worker.arrival import hidden_variables, is_spare
-from elaswave.launch.worker.status import this_worker
+from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.loop import Loop
@@ -157,15 +155,6 @@ class Role:
         """Warn once, on the main worker."""
         if self._notices.is_due(text) and self.is_main():
             self._notices.tell(text, text)
-
-    def refuse(self, difference: ConfigError) -> None:
-        """Raise `difference`, which says why a result isn't torchrun's.
-
-        An unedited script that can no longer fall back is only told, as torchrun would finish it.
-        """
-        if not this_worker.is_unedited or (this_worker.may_fall_back and not is_spare()):
-            raise difference
-        self.tell(str(difference))
 
     def _set_is_main(self, is_main: bool) -> None:
         """Record the role, and call the takeover callback if this worker has just become the main one."""

@@ -68,7 +68,7 @@ class _ModuleOfWrapper:
             return model
         if submodule is not None and is_user_code(frame.f_code.co_filename) and not _is_method(frame, type(model)):
             place = f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
-            launched.role.refuse(NotElastic("model.module", place, *AMBIGUOUS))
+            raise NotElastic("model.module", place, *AMBIGUOUS)
         raise AttributeError(NAME)
 
 

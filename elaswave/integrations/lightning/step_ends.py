@@ -37,7 +37,7 @@ def keep_steps_whole(trainer: Any, until_teardown: ExitStack) -> None:
         return
     if trainer.enable_validation and _validates_within_step(trainer):
         interval = f"{trainer.val_check_batch} batches"
-        role.refuse(NotElastic("Trainer(val_check_interval)", interval, *VALIDATES_LATER))
+        raise NotElastic("Trainer(val_check_interval)", interval, *VALIDATES_LATER)
     for owner, name in hooks_of_script(trainer, BATCH_END):
         if isinstance(owner, DECIDING_CALLBACKS):
             role.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))

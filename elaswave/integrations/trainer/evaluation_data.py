@@ -180,7 +180,7 @@ class RoundLoader:
             return
         if not self._is_divided_stream:
             if self._is_prepared and ranks > 1:
-                launched.role.refuse(NotElastic("an evaluation loader", "batch_size=None", *UNDIVIDED))
+                raise NotElastic("an evaluation loader", "batch_size=None", *UNDIVIDED)
             for batch in loader:
                 yield RoundData(lambda _, batch=batch: copy.deepcopy(batch))
             return

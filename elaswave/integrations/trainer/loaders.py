@@ -91,7 +91,7 @@ class EvaluationLoader(DataLoaderShard):
         rank = divided_work.rank_for_loop(world, evaluations, "the loop over an evaluation loader")
         if rank is None:
             if world.imitated is not None and world.is_loading:
-                role.refuse(NotElastic("a prepared loader", "read by another loader", *NESTED))
+                raise NotElastic("a prepared loader", "read by another loader", *NESTED)
             self._is_read_in_batches |= world.place is ScriptRegion.BATCH
             if not world.is_repeating:
                 role.tell(divided_work.ALL_BATCHES)
@@ -207,7 +207,7 @@ def whole_of(loader: Any) -> Any:
 def checked_whole_of(loader: Any) -> Any:
     """Return `whole_of` a loader, and refuse a script that has changed only its rank's evaluation loader."""
     if type(loader) is EvaluationLoader and _has_changed(loader, vars(loader)[ORIGIN]):
-        role.refuse(NotElastic("an evaluation loader", "changed after it was prepared", *CHANGED))
+        raise NotElastic("an evaluation loader", "changed after it was prepared", *CHANGED)
     return whole_of(loader)
 
 

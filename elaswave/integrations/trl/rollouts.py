@@ -219,7 +219,7 @@ class Rollouts(TrainerSteps):
             if self.micro_steps == 1:
                 self._runtime.pause_between_rounds(step)
             else:
-                role.refuse(NotElastic("a callback", "on_substep_end", *LATE_HOOKS))
+                raise NotElastic("a callback", "on_substep_end", *LATE_HOOKS)
         for inputs in step:
             if self._runtime.is_pause(inputs):
                 yield

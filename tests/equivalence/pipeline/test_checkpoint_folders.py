@@ -158,7 +158,7 @@ def test_one_writer_needs_no_shared_folder(agents, tmp_path: Path):
 @pytest.mark.slow
 def test_a_process_without_a_launcher_fails_with_its_last_save(tmp_path: Path):
     command = [sys.executable, SCRIPT, "loop", "--checkpoint.every_steps=4", f"--checkpoint.folder={tmp_path}/saved"]
-    variables = os.environ | {"FULL_AT": "8"}
+    variables = os.environ | {"FULL_AT": "8", "PYTHONPATH": str(ROOT / "tests")}
     ended = subprocess.run(command, env=variables, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
     assert ended.returncode == 1
     assert ended.stdout == "the script has gone on after its training\n"

@@ -10,8 +10,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError
-from elaswave.integrations.interface import launched
-from elaswave.launch.worker.status import WorkerStatus
 
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
@@ -112,14 +110,3 @@ def test_a_hook_whose_change_a_smaller_job_would_miss_is_refused_there(change, a
     words = "changes its batch" if change == "batch" else "changes the module's weights"
     with refused(words, accumulate > 1 or change == "batch"):
         trainer.fit(Lazy("lightning.pytorch.demos.boring_classes").BoringModel())
-
-
-@pytest.mark.parametrize(("is_unedited", "steps", "is_refused"), [(True, 0, True), (True, 9, False), (False, 9, True)])
-def test_no_habit_ends_an_unedited_script_that_cannot_fall_back(is_unedited, steps, is_refused, monkeypatch):
-    told = []
-    status = WorkerStatus(is_unedited=is_unedited, steps_trained=steps)
-    monkeypatch.setattr("elaswave.integrations.interface.role.this_worker", status)
-    monkeypatch.setattr(launched.role, "tell", told.append)
-    with refused("differs", is_refused):
-        launched.role.refuse(ConfigError("this", "habit", "differs"))
-    assert len(told) == (not is_refused)

@@ -116,7 +116,7 @@ class LoopChecks:
             reason = f"gradients can't add up over batches {where}"
             raise NotElastic("optimizer.step()", missing, reason, LET_ACCUMULATE.format(backward=self._backward_name))
         if ranks_of(loop).carried_gradients.are_edited():
-            role.refuse(NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS))
+            raise NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS)
 
     def take_back_gradients(self, step: Step) -> None:
         """Remove the accumulated gradients that were exposed in `.grad` between two batches of a step.

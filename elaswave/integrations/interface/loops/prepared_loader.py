@@ -204,7 +204,7 @@ class Loader:
             if told != lengths["batches" if evaluates else "rounds"]:
                 difference = NotElastic("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths), ASK_LATER)
                 if not self._will_be_divided(told):
-                    role.refuse(difference)
+                    raise difference
                 loop = loop_for_kept_models(self._training.job)
                 ranks_of(loop).why_unshrinkable = loop.ranks.why_unshrinkable or difference
 
