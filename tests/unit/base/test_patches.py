@@ -25,9 +25,9 @@ SETTINGS += ("torch.utils.deterministic.",)
 OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-internals", "gpu-gate", "nccl-backstop"}
 PARTS = {
     "base/heap.py": "its callers declare what they do with it",
-    "base/plugins.py": "finds only elaswave's own modules, under their old names",
     "engines/pipeline/execution/trial_pass.py": "pipeline-internals",
     "engines/pipeline/script_optimizer.py": "pipeline-internals",
+    "engines/pipeline_script/variables.py": "loop-inspection",
     "engines/sharded/fsdp/held_tensors.py": "fsdp-resharding",
     "engines/sharded/fsdp/meshes.py": "fsdp-resharding",
     "engines/sharded/fsdp/unit_collectives.py": "fsdp-resharding",

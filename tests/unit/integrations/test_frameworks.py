@@ -106,7 +106,7 @@ def test_what_a_library_assigns_runs_within_the_elastic_method(monkeypatch: pyte
     ids=["lightning brings accelerate with it", "others have only looked for it", "a module that imports another"],
 )
 def test_a_framework_is_replaced_when_it_is_imported(text: str):
-    subprocess.run([sys.executable, "-c", f"from elaswave.launch.unedited import frameworks; {text}"], check=True)
+    subprocess.run([sys.executable, "-c", f"from elaswave.integrations.unedited import frameworks; {text}"], check=True)
 
 
 @pytest.mark.parametrize("name", ["accelerate", pytest.param("transformers", marks=pytest.mark.slow)])
