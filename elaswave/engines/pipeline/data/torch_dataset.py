@@ -99,6 +99,8 @@ class CollatedDataset:
         """Collate samples into (inputs, targets); raise ConfigError with advice if that fails."""
         try:
             batch = self._collate(samples)
+        except ConfigError:  # it has its own remedy
+            raise
         except (RuntimeError, TypeError, ValueError, KeyError) as error:
             why = f"samples cannot be put together: {' '.join(str(error).split())[:300]}"
             fix = "give them one shape, or the data set a method collate(samples) that returns (inputs, targets)"
