@@ -38,7 +38,7 @@ def _with_model_files(config: Config, run_folder: Path | None) -> Config:
     if model.vocabulary == BYTE_VOCABULARY:
         model = model.model_copy(update={"vocabulary": _vocabulary_of(model)})
     data = config.data
-    if _reads_bytes(config) and _takes_own_tokenizer(model, config.model.vocabulary):
+    if _reads_bytes(config) and _takes_own_tokenizer(model, config, run_folder):
         data = data.model_copy(update={"tokenizer": model.path})
     return config.model_copy(update={"model": model, "data": data})
 
@@ -50,14 +50,17 @@ def _reads_bytes(config: Config) -> bool:
     return has_texts and not data.tokenizer and data.encoding != BINARY
 
 
-def _takes_own_tokenizer(model: Model, given_vocabulary: int) -> bool:
+def _takes_own_tokenizer(model: Model, config: Config, run_folder: Path | None) -> bool:
     """Return whether texts are to be read with the model's own tokenizer.
 
     Raises ConfigError if the model needs a tokenizer and has none, or would leave its tokenizer unused.
     """
     has_tokenizer = hub.tokenizer_of(model).is_file()
-    if given_vocabulary == model.vocabulary:
-        if has_tokenizer and not hub.is_on_hub(model):  # the training that it resumes may have read bytes
+    if config.model.vocabulary == model.vocabulary:
+        has_read_bytes = (
+            not settings.get("data", {}).get("tokenizer") for settings in _earlier_settings(config, run_folder)
+        )
+        if has_tokenizer and not hub.is_on_hub(model) and (model.vocabulary != BYTE_VOCABULARY or any(has_read_bytes)):
             remedy = f"set data.tokenizer = {model.path!r} to use it, or data.encoding = {BINARY!r} to read bytes"
             raise ConfigError("model.path", model.path, f"has a tokenizer, but its vocabulary asks for bytes; {remedy}")
         return has_tokenizer

@@ -18,6 +18,7 @@ from elaswave.config import Config, Model
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models import stored_weights
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.models.completion import complete
 from elaswave.errors import ConfigError
 from elaswave.train import train
 
@@ -178,6 +179,15 @@ def test_an_export_answers_and_stops_at_the_end_of_its_turn(lora, folder):
     prompt = tokenizer.apply_chat_template(chat[:1], add_generation_prompt=True, return_tensors="pt")["input_ids"]
     answer = load("out").generate(prompt, max_new_tokens=5, **options)[0, prompt.shape[1] :]
     assert tokenizer.convert_ids_to_tokens(answer) == ["pong", "<turn_end>"]
+
+
+def test_a_model_of_256_tokens_takes_its_tokenizer_unless_its_training_has_read_bytes(folder):
+    save_config(folder / "base", "llama")
+    tune(data={"source": "stdlib"})
+    (folder / "base" / "tokenizer.json").write_text("{}")
+    assert complete(Config(model=model_of())).data.tokenizer == "base"
+    with pytest.raises(ConfigError, match="to read bytes"):
+        complete(Config.model_validate({"model": model_of(), "checkpoint": {"resume": "run"}}))
 
 
 def test_an_export_in_float32_does_not_claim_to_be_quantized(folder):
