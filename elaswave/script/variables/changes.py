@@ -414,6 +414,12 @@ def _is_of_logger(thing: Any) -> bool:
     return any(thing is known for known in (*job_loggers, *lists))
 
 
+def _has_only_loggers(thing: Any) -> bool:
+    """Return whether an object is a collection of the job's loggers, of which each process makes its own."""
+    entries = thing.values() if type(thing) is dict else thing if type(thing) in (list, tuple) else ()
+    return bool(entries) and all(any(entry is logger for logger in job_loggers) for entry in entries)
+
+
 def _is_harmless(change: Change, value: Value) -> bool:
     """Return whether a value that isn't sent needs no warning, as it is a logger's or a library's affair.
 
@@ -458,7 +464,9 @@ def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bo
         if value.holder.path in covered:
             covered.add(path)
         elif path in paths and not objects.is_elaswave_class(type(value.thing)):  # of a step, only results are sent
-            changes.append(tuple(change := change_of(path, value, present.left_out)))
+            change = change_of(path, value, present.left_out)
+            if change.is_sent or not _has_only_loggers(value.thing):
+                changes.append(tuple(change))
             if change.is_sent and is_part_of_whole:
                 covered.add(path)
     return changes

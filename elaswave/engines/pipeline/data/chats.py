@@ -88,7 +88,10 @@ def _rendered(tokenizer: Any, rows: Iterable[Row]) -> Iterator[tuple[str, Sequen
                 templates[variant] = ChatTemplate(tokenizer, variables, tools)
             chat = templates[variant].text_and_answers(messages, tools, len(row.prompt or ()))
         except Exception as error:  # a template may raise anything
-            raise row.refuse(f"does not fit the chat template: {error}") from error
+            remedy = (
+                "" if str(error) == UNCERTAIN else "; change or remove the row, or give the tokenizer another template"
+            )
+            raise row.refuse(f"does not fit the chat template: {error}{remedy}") from error
         yield chat
 
 

@@ -170,6 +170,14 @@ def test_what_is_not_sent_is_named(capsys):
     assert "keeps its own best, count," in capsys.readouterr().err
 
 
+def test_a_list_of_the_loggers_that_a_process_has_made_is_no_loss(capsys, monkeypatch):
+    logger = Record(nn.ReLU())
+    monkeypatch.setattr("elaswave.script.variables.changes.job_loggers", [logger])
+    _, newcomer = after_replay(lambda: SimpleNamespace(made=[]), lambda script: script.made.append(logger))
+    assert newcomer.made == []
+    assert capsys.readouterr().err == ""
+
+
 def test_what_a_library_keeps_in_an_object_of_a_subclass_is_not_named(capsys):
     class Encoder(json.JSONEncoder):
         def __init__(self):
