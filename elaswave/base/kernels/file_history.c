@@ -47,7 +47,7 @@ static unsigned long long settled[SLOTS]; /* paths that need no further note, su
 static int num_marks[SLOTS];
 static long long kept_bytes, copied_bytes;
 
-int elaswave_history_version(void) { return 2; }
+int elaswave_history_version(void) { return 3; }
 
 bool has_history(void) { return records[0]; }
 

@@ -71,7 +71,7 @@ SEAL = Library(
 
 FILE_HISTORY = Library(
     name=SEAL.name,
-    version=2,
+    version=3,
     version_function="elaswave_history_version",
     signatures={
         "elaswave_history": (None, [ctypes.c_char_p, ctypes.c_char_p, *5 * [_FLAG], ctypes.c_double]),
