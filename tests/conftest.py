@@ -123,6 +123,18 @@ def _every_test_is_a_script_of_its_own() -> Iterator[None]:
     yield
     if status := sys.modules.get("elaswave.launch.worker.status"):
         status.this_worker.__init__()
+    if exit_report := sys.modules.get("elaswave.launch.worker.exit_report"):
+        exit_report.on_uncaught_error = None
+
+
+@pytest.fixture(autouse=True)
+def _a_test_leaves_the_signals_as_they_were() -> Iterator[None]:
+    """Frameworks install handlers, and a job leaves those of its script alone."""
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)}
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
 
 
 @pytest.fixture(autouse=True)

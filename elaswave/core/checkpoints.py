@@ -71,7 +71,6 @@ class Checkpoints(CheckpointWriter):
         script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
         keeps_only_last: checkpoints are off, but the step at which the job ends is saved.
-        needed_settings: what a command that resumes must add, by key.
         code: the digests of the script and of the model's structure; see `Manifest.code`.
     """
 
@@ -99,7 +98,7 @@ class Checkpoints(CheckpointWriter):
         self.origin: Path | None = None
         self.origin_step = 0
         self.script_advice = ""
-        self.needed_settings = dict[str, str]()
+        self._needed_settings = dict[str, str]()
         self.stop_estimate = StopEstimate(config.elasticity, first_run_folder())
 
     def set_origin(self, folder: Path, step: int) -> None:
@@ -114,6 +113,10 @@ class Checkpoints(CheckpointWriter):
 
     def set_format(self, checkpoint_format: Format) -> None:
         self.format = checkpoint_format
+
+    def require_setting(self, key: str, value: str) -> None:
+        """Add a setting to the command that resumes, which would be refused without it."""
+        self._needed_settings[key] = value
 
     def set_script_advice(self, how_to_resume: str) -> None:
         self.script_advice = how_to_resume
@@ -370,7 +373,7 @@ class Checkpoints(CheckpointWriter):
         """
         uses_auto = self._training or (self._config.resume == folders.AUTO and not self._is_in_run_folder)
         value = folders.AUTO if uses_auto else short_path(checkpoint)
-        command = Command.of_this_job().resuming(value, self._config.resume).with_settings(self.needed_settings)
+        command = Command.of_this_job().resuming(value, self._config.resume).with_settings(self._needed_settings)
         if self._training and self._is_in_run_folder and self._config.folder:
             command = command.with_settings({"checkpoint.folder": ""})  # `auto` would search only there
         return str(command.allowing("script") if uses_auto and after_edit else command)

@@ -188,7 +188,7 @@ class Collectives:
         if caller is not None and is_framework(caller) and (is_complete or exchange.are_equal(values)):
             return
         if loop and ranks and (step := ranks.steering.last_complete_step) is not None:
-            loop.member.checkpoints.needed_settings["elasticity.rank_stand_ins"] = "true"  # for the step that is saved
+            loop.member.checkpoints.require_setting("elasticity.rank_stand_ins", "true")  # for the step that is saved
             raise lacks_batches(call, step)
         if not is_complete:
             raise lacks_rank(call, self._world.size)

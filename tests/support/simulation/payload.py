@@ -65,6 +65,9 @@ class Marker:
     def unlink(self) -> None:
         raise FileNotFoundError
 
+    def read_text(self) -> str:
+        raise FileNotFoundError
+
     def exists(self) -> bool:
         return self._world.began
 

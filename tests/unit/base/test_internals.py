@@ -32,6 +32,7 @@ CHECKED_FOR = {
     "launch/restarts/agent/": "torchrun",
     **dict.fromkeys(("script/data/streams", "script/data/sharded_stream"), "datasets"),
     "engines/pipeline/": "pipeline",
+    **dict.fromkeys(("engines/pipeline/models/", "engines/pipeline/pretrained"), "models"),
     "engines/sharded/": "fsdp",
     **dict.fromkeys(("engines/deepspeed/", "integrations/deepspeed/"), "deepspeed"),
     "integrations/interface/launched": "accelerate",
@@ -51,6 +52,7 @@ CHECKED_FOR = {
 OWN_NAMES = {"_next_batch", "_has_begun", "_journal_entry", "_take_journal_results", "_count_first"}
 OWN_NAMES |= {"_load_ahead", "_elaswave_origin", "_elaswave_preparation"}
 OWN_NAMES |= {"_before_backward", "_pass", "_round_hooks", "_begin_pass_anew", "_began_s"}
+OWN_NAMES |= {"_is_finite", "_earlier_buffers"}
 OWN_NAMES |= {"_pauses", "_counts_first", "_pause_between_rounds", "_held", "_supply_ranks", "_stand_in"}
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {

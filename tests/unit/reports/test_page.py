@@ -124,7 +124,7 @@ def test_the_settings_shown_can_be_run_again():
         "optimizer": {"options": {"eps": 0.1, "task_ends": [2], "a b": "c", "on": True}},
     }
     config = from_mapping(values).model_dump(mode="json")
-    assert tomllib.loads(config_toml(config)) == config
+    assert from_mapping(tomllib.loads(config_toml(config))).model_dump(mode="json") == config
 
 
 def test_the_faults_shown_are_a_scenario():

@@ -27,6 +27,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.formatting import counted
 from elaswave.config import Parallelism
 from elaswave.engines.pipeline.models import plain_batches
+from elaswave.engines.pipeline.models.internals import MODELS_INTERNALS
 from elaswave.engines.pipeline.models.transformer import FLOAT32, keep_attributes
 from elaswave.errors import ConfigError
 
@@ -247,6 +248,7 @@ class ModuleLayer(nn.Module):
         self._modules = owner._modules
         vars(self)["own_block"] = owner if name in (parts.blocks or (parts.trunk,)) else None  # no submodule either
         self._has_all_blocks = self._is_trunk and not parts.blocks
+        MODELS_INTERNALS.check()
         _keep_vectors_in_float32(self, name, shell._keep_in_fp32_modules_strict)
         inside = set(self.modules())
         self.around = [part for part in shell.modules() if part not in inside and not isinstance(part, PassThrough)]
