@@ -154,7 +154,8 @@ ROTATED = Case(
 def test_a_checkpoint_resumes_though_its_replay_fails(workers, job: TrainJob, tmp_path: Path):
     """Also where the launcher may restart no worker."""
     script, expected = trained(tmp_path, ROTATED.script())
-    status, shown = run_resumed(job, script, workers, resuming(tmp_path), restarts=0)
+    without_hook = {"ELASWAVE_SETTINGS": """--elasticity.may_lose='["hook"]'"""}  # only a replay would make it
+    status, shown = run_resumed(job, script, workers, resuming(tmp_path) | without_hook, restarts=0)
     assert status == 0, shown
     assert BITS.findall(shown) == max(1, workers) * [*expected], shown
     tries = re.findall(
