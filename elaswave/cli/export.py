@@ -59,7 +59,7 @@ def _export(arguments: argparse.Namespace) -> int:
         return 0
     if arguments.universal:
         manifest = export.export_universal(folder, target)
-        print(f"{len(manifest.shapes)} parameters of step {manifest.step} with their state: {target}")
+        print(f"{len(manifest.whole_shapes)} parameters of step {manifest.step} with their state: {target}")
         return 0
     if is_loop:
         manifest = read_manifest(folder)
@@ -68,6 +68,6 @@ def _export(arguments: argparse.Namespace) -> int:
         number = len(tensors)
     else:
         manifest = export.export(folder, target, arguments.state)
-        number = len(manifest.shapes)
+        number = len(manifest.whole_shapes)
     print(f"{number} tensors of step {manifest.step}, {target.stat().st_size:,} bytes: {target}")
     return 0

@@ -45,11 +45,12 @@ def export_pretrained(folder: Path, target: Path) -> Manifest:
     if saved is model:
         _tie_head_as_trained(model, manifest)
     state = model.state_dict(keep_vars=True)
-    if others := [name for name, shape in manifest.shapes.items() if name not in state or state[name].shape != shape]:
+    shapes = manifest.whole_shapes
+    if others := [name for name, shape in shapes.items() if name not in state or state[name].shape != shape]:
         raise ConfigError("--transformers", str(folder), f"{others[0]} does not fit the model of {source}")
     model.load_state_dict(read_parameters(folder), strict=False)
     if manifest.model:
-        trained = {id(state[name]) for name in manifest.shapes}
+        trained = {id(state[name]) for name in shapes}
         read_buffers(folder, {name: value for name, value in state.items() if id(value) not in trained})
         if _needs_merging(manifest.model["adapters"]):
             log.info("PEFT can't repeat this init_lora_weights on the original model, so the adapters are merged")
@@ -84,7 +85,8 @@ def _tie_head_as_trained(model: Any, manifest: Manifest) -> None:
         return
     model.tie_weights()  # `from_pretrained` doesn't if the files have two matrices, but an earlier release did
     head = model.get_output_embeddings()
-    if any(module is head and f"{name}.weight" in manifest.shapes for name, module in model.named_modules()):
+    shapes = manifest.whole_shapes
+    if any(module is head and f"{name}.weight" in shapes for name, module in model.named_modules()):
         head.weight = torch.nn.Parameter(head.weight.detach().clone())
         model.config.tie_word_embeddings = False
 

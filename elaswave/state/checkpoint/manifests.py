@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
+from elaswave.state import slices
 from elaswave.state.checkpoint import migrate
 
 MANIFEST_FILE = "elaswave.json"
@@ -64,6 +65,11 @@ class Manifest:
     attention: str = ""
     samples_read: tuple[int, ...] = ()
     rules: int = migrate.REVISION
+
+    @property
+    def whole_shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shapes of the parameters by name; `shapes` has those of the stored tensors, which may be slices."""
+        return slices.whole_shapes(self.shapes)
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]
