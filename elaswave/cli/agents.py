@@ -239,7 +239,13 @@ class Agents:
         words = ["-m", *torchrun_words(self._job, index)]
         process = None if self._server is None else self._server.fork(words, self._environment, STDOUT, STDERR)
         if process is None:
-            process = subprocess.Popen(agent_command(self._job, index), env=self._environment, start_new_session=True)
+            # The agent inherits the mask, and unblocks SIGINT once that no longer raises KeyboardInterrupt.
+            blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+            try:
+                command = agent_command(self._job, index)
+                process = subprocess.Popen(command, env=self._environment, start_new_session=True)
+            finally:
+                signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         self._processes[ProcessWatch(process.pid, started_ticks(process.pid))] = ChildProcess(process)
         return process
 

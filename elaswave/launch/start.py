@@ -32,6 +32,7 @@ def main() -> None:
         sys.exit("usage: python -m elaswave.launch.start MODULE [ARGUMENTS]")
     start()
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # ends an agent without a traceback, until it has workers to tell
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     sys.argv = sys.argv[1:]
     if package := sys.argv[0].rpartition(".")[0]:
         with without_garbage_collection(), contextlib.suppress(ImportError):  # which is raised again below

@@ -3,12 +3,13 @@
 DDP leaves the rank's earlier batches there, and at last the mean of all ranks. A batch that depended on those couldn't
 be computed by another worker.
 
-A read gets a warning in a Trainer's own `training_step`, `compute_loss` or `floating_point_ops`; with a sharded model,
-using those gradients is refused. In Lightning it gets one in the hooks from a batch's transfer to `on_after_backward`,
-and in `optimizer_step` before its closure. With an unsharded model, `on_train_batch_start` lacks only the last step's
-gradients. With a sharded one, `.grad` is None in `on_train_batch_end` between two accumulated batches.
+A read is refused in a Trainer's own `training_step`, `compute_loss` or `floating_point_ops`. In Lightning it is refused
+in the hooks from a batch's transfer to `on_after_backward`, and in `optimizer_step` before its closure. With an
+unsharded model, `on_train_batch_start` lacks only the last step's gradients. With a sharded one, `.grad` is None in
+`on_train_batch_end` between two accumulated batches.
 """
 
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,8 +23,8 @@ from elaswave.base.patches import Patch
 GRADIENT_READS = Patch(
     name="gradient-reads",
     replaces=("torch.nn:Parameter.grad",),
-    reads=("torch._C:_current_graph_task_id",),
-    reason="Within a batch, `.grad` lacks the other batches. A script that reads it there gets a warning.",
+    reads=("torch._C:_current_graph_task_id", "torch.nn:Module._apply"),
+    reason="Within a batch, `.grad` lacks the other batches. A script that reads it there is not elastic.",
     tested="torch",
     switch="Only for the Trainer and Lightning; `ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
 )
@@ -33,7 +34,8 @@ GRADIENT_READS = Patch(
 def watching_gradient_reads(on_read: Callable[[torch.Tensor | None], None]) -> Iterator[None]:
     """Call `on_read` with each `.grad` of a trainable parameter that this thread reads in this context.
 
-    Reads in a backward pass or by the compiler don't count. Of nested contexts, only the outermost watches.
+    Reads in a backward pass, by the compiler or by `Module.to` don't count. Of nested contexts, only the outermost
+    watches.
     """
     GRADIENT_READS.check()
     plain: Any = torch.Tensor.grad
@@ -44,7 +46,8 @@ def watching_gradient_reads(on_read: Callable[[torch.Tensor | None], None]) -> I
         gradient = plain.__get__(parameter)
         if torch.compiler.is_compiling() or torch._C._current_graph_task_id() >= 0:
             return gradient
-        if threading.get_ident() == thread and parameter.requires_grad:
+        is_moved = sys._getframe(1).f_code is nn.Module._apply.__code__
+        if threading.get_ident() == thread and parameter.requires_grad and not is_moved:
             on_read(gradient)
         return gradient
 

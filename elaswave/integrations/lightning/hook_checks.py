@@ -16,7 +16,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.errors import NotElastic
 from elaswave.integrations import lightning_names
 from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
-from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import digest_of_local
 from elaswave.integrations.lightning.package import ProgressBar
 
@@ -35,8 +35,8 @@ CHANGES_MODULE = (
     "change them only when trainer.global_step has risen",
 )
 READS_GRADIENTS = (
-    "{} reads .grad, which there has only the present batch's gradients, as any worker may compute any batch. Under "
-    "torchrun it also has those of earlier batches or other ranks; on_before_optimizer_step has the step's whole sum"
+    "lacks the gradients of earlier batches and other ranks there, as any worker may compute any batch",
+    "read those of the whole step in on_before_optimizer_step",
 )
 
 
@@ -87,11 +87,11 @@ def write_mark(value: Any) -> tuple[int, int]:
     return id(value), value._version if isinstance(value, torch.Tensor) and not value.is_inference() else 0
 
 
-def telling_of_gradient_reads(module: Any, *hooks: str, warning: str = READS_GRADIENTS) -> AbstractContextManager[None]:
-    """Return a context that warns if one of these hooks, of the module or of a callback, reads a gradient."""
+def refusing_gradient_reads(module: Any, *hooks: str) -> AbstractContextManager[None]:
+    """Return a context that raises NotElastic if one of these hooks, of the module or a callback, reads a gradient."""
 
-    def warn(_: torch.Tensor | None) -> None:
+    def refuse(_: torch.Tensor | None) -> None:
         if (running_hook := module._current_fx_name) in hooks:
-            role.tell(warning.format(running_hook))
+            raise NotElastic(".grad", f"read in {running_hook}", *READS_GRADIENTS)
 
-    return watching_gradient_reads(warn)
+    return watching_gradient_reads(refuse)

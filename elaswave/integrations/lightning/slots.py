@@ -37,7 +37,7 @@ from elaswave.integrations.lightning.hook_checks import (
     BEFORE_ZERO_GRAD,
     TRANSFER,
     hooks_of_script,
-    telling_of_gradient_reads,
+    refusing_gradient_reads,
     watching_batch,
     watching_module,
 )
@@ -49,7 +49,6 @@ from elaswave.script.loop.steps.step import Step
 
 BATCH_PROGRESS = "epoch_loop.batch_progress"  # keys in the state of the fit loop
 OPTIMIZER_PROGRESS = "epoch_loop.automatic_optimization.optim_progress"
-LACKS_GRADIENTS = "{} reads .grad between two accumulated batches, where a sharded model has none"
 STOPS_LATER = "should_stop is set between two accumulated batches. The step is finished first, unlike under torchrun"
 SKIPS_BATCHES = ("has returned -1, but the other workers need this one's batches", "use limit_train_batches")
 
@@ -219,7 +218,7 @@ class AccumulationSlots:
             batch, transfer = self._next_batch, trainer.strategy.batch_to_device
         if transfer is _unchanged:
             self._phase.enter_context(shadowed(trainer.lightning_module, _on_before_batch_transfer=_unchanged))
-        self._phase.enter_context(telling_of_gradient_reads(trainer.lightning_module, *TRANSFER))
+        self._phase.enter_context(refusing_gradient_reads(trainer.lightning_module, *TRANSFER))
         self._phase.enter_context(shadowed(trainer.strategy, batch_to_device=partial(self._open_round, transfer)))
         return batch
 
@@ -231,7 +230,7 @@ class AccumulationSlots:
         """
         self._phase.close()
         module = self._trainer.lightning_module
-        with telling_of_gradient_reads(module, *TRANSFER):
+        with refusing_gradient_reads(module, *TRANSFER):
             batch = transfer(batch, **options)
         slot = self._epoch_loop.batch_progress.current.ready - self._first_index
         has_hooks = BATCH_START in self._hooks or ("optimizer_step" in self._hooks and slot + 1 == self._num_rounds)
@@ -242,7 +241,7 @@ class AccumulationSlots:
             self._phase.enter_context(watching_batch(batch))
         shows_gradients = self._has_batch_hooks and slot > 0 and not self._trainer.strategy.is_sharded
         if has_hooks and not shows_gradients:
-            self._phase.enter_context(telling_of_gradient_reads(module, *self._hooks - {BATCH_END}))
+            self._phase.enter_context(refusing_gradient_reads(module, *self._hooks - {BATCH_END}))
         if has_hooks and slot:
             self._watch_module()
         return batch
@@ -285,7 +284,7 @@ class AccumulationSlots:
             self._watch_module()
             if self._trainer.strategy.is_sharded:
                 module = self._trainer.lightning_module
-                self._phase.enter_context(telling_of_gradient_reads(module, BATCH_END, warning=LACKS_GRADIENTS))
+                self._phase.enter_context(refusing_gradient_reads(module, BATCH_END))
         return self._result, self._result.loss
 
     def _finish_pass(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:
@@ -351,7 +350,7 @@ class AccumulationSlots:
             closure = type(optimization)._make_closure(optimization, kwargs, optimizer, loop.batch_idx)
             # Even a step's only batch lacks the last step's gradients, which Lightning zeroes after `training_step`.
             hooks = BEFORE_ZERO_GRAD + (AROUND_BACKWARD if len(self.step.batches) > 1 else ())
-            with telling_of_gradient_reads(self._trainer.lightning_module, *hooks), self._counting_one_zeroing():
+            with refusing_gradient_reads(self._trainer.lightning_module, *hooks), self._counting_one_zeroing():
                 loss = closure()
         if self._number_of_result in (None, number := self._runtime.batch_in_step):
             self._number_of_result = number if self._runtime.is_own_batch else None

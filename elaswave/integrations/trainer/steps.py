@@ -15,7 +15,7 @@ from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
-from elaswave.integrations.interface.launched import evaluations, role, world
+from elaswave.integrations.interface.launched import evaluations, world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.integrations.trainer.attributes import overrides, shadowed
@@ -32,8 +32,8 @@ LOGGED_LOSS = Patch(
 )
 
 READS_GRADIENTS = (
-    ".grad is read within training_step, where it has only this batch's gradients, as any worker may compute any "
-    "batch. Those of the whole step are there in on_pre_optimizer_step; see docs/differences.md"
+    "has only this batch's gradients there, as any worker may compute any batch",
+    "read those of the whole step in on_pre_optimizer_step",
 )
 
 
@@ -273,7 +273,7 @@ class TrainerSteps:
         number = self._runtime.batch_in_step
         first = number // self.ranks * self.micro_steps
         loss = 0
-        with self._telling_of_gradient_reads(step):
+        with self._refusing_gradient_reads(step):
             for substep in range(first, first + self.micro_steps):
                 trainer.accelerator.gradient_state._set_sync_gradients(substep + 1 == self.substeps_in(step))
                 loss = loss + trainer.training_step(model, inputs, items)
@@ -287,17 +287,17 @@ class TrainerSteps:
         step.log(_tokens=trainer.state.num_input_tokens_seen - tokens_before)
         trainer.state.num_input_tokens_seen = tokens_before
 
-    def _telling_of_gradient_reads(self, step: Step) -> AbstractContextManager[None]:
-        """Return the context for a batch that warns if `.grad` is read, where it may not be what DDP leaves there."""
+    def _refusing_gradient_reads(self, step: Step) -> AbstractContextManager[None]:
+        """Return the context for a batch that refuses reads of `.grad` where it may not be what DDP leaves there."""
         is_first_round = self._runtime.batch_in_step < self.ranks
         may_differ = not is_first_round or 1 < len(step.batches) <= self.ranks
 
-        def warn(gradient: torch.Tensor | None) -> None:
+        def refuse(gradient: torch.Tensor | None) -> None:
             if gradient is not None or not is_first_round:  # DDP has none either before the first backward pass
-                role.tell(READS_GRADIENTS)
+                raise NotElastic(".grad", "read within training_step", *READS_GRADIENTS)
 
         if self._may_read_gradients and may_differ and not catching_up.is_catching_up(self._job):
-            return watching_gradient_reads(warn)
+            return watching_gradient_reads(refuse)
         return nullcontext()
 
     def _as_sampled(self, inputs: Any) -> tuple[Any, Any]:

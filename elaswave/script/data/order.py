@@ -27,9 +27,10 @@ from typing import Any, Self
 import numpy as np
 import torch
 
-from elaswave.base.log import log, warn_once
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
+from elaswave.errors import NotElastic
+from elaswave.launch.worker import arrival
 from elaswave.launch.worker.status import this_worker
 from elaswave.script.assigned import assigned
 from elaswave.script.data.generators import OwnGenerators
@@ -49,8 +50,8 @@ LISTED_MAX = 1 << 24  # indices; a sampler that tells of more, and of more than 
 UNSIZED_MAX = 1 << 19  # indices; so is a sampler without a length that has more
 PIECE_INDICES = 1 << 14  # indices that are read at a time
 HIDDEN_GROUP = (
-    "a sampler asks for the process group, and finds none, as the job divides its batches among the ranks. If it would "
-    "divide or shuffle by rank, the ranks get other samples than with torchrun; see docs/differences.md#data"
+    "may divide or shuffle by rank, but the job divides its batches among the ranks",
+    "let the sampler give all samples, without asking",
 )
 
 
@@ -268,8 +269,9 @@ def _without_ranks() -> Iterator[None]:
     def is_initialized_for_others() -> bool:
         if threading.current_thread() is not reader:
             return is_initialized()
-        if this_worker.is_unedited:
-            warn_once(log, HIDDEN_GROUP)
+        # A run that has trained in this order goes on in it.
+        if this_worker.is_unedited and not this_worker.has_earlier_work and arrival.initial_workers() > 1:
+            raise NotElastic("a sampler", "asks for the process group", *HIDDEN_GROUP)
         return False
 
     with assigned(torch.distributed, is_initialized=is_initialized_for_others):

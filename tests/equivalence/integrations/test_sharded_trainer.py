@@ -58,7 +58,6 @@ def train(warm: Starter, folder: Path, arguments: dict, workers: int, die: str =
     replaces = "COMPLETE_AT" in variables
     output, num_killed = run_unedited(warm, folder, script, variables, workers=workers, replace=replaces)
     assert num_killed == len([*filter(None, die.split(","))]), output
-    assert ".grad is read" not in output, output
     return output
 
 

@@ -15,7 +15,6 @@ def run(folder, workers=2, cases=CASES, kills=None, options=(), **variables):
     variables |= {"CASES": cases, "KILLS": json.dumps(kills or {})}
     output = run_unedited(folder, workers, SCRIPT, variables, len(kills or ()), **dict(options))
     assert "sees their changes" not in output, output
-    assert ".grad is read" not in output, output
     results = results_in(output, output)
     assert [*results] == cases.split(","), output
     return results

@@ -1,5 +1,6 @@
 """Lightning's Trainer runs its own loop over accumulated batches, and what needs a whole step waits for its end."""
 
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 
@@ -215,14 +216,14 @@ def test_a_checkpoint_from_between_two_batches_resumes_at_their_step(saved_at, t
         *("on_before_zero_grad", "on_before_backward", "backward", "on_after_backward", "optimizer_step"),
     ],
 )
-def test_a_hook_that_reads_the_gradients_of_a_single_batch_is_named(hook, attribute, told):
+def test_a_hook_that_reads_the_gradients_of_a_single_batch_is_refused(hook, attribute):
     def read(self, *args):
-        getattr(self.weight, attribute)
+        getattr(self.to("cpu").weight, attribute)
         return getattr(super(reading, self), hook)(*args)
 
     reading = type("Reading", (), {hook: read})
-    fit(reading, max_steps=2)
-    assert [line.startswith(f"{hook} reads .grad") for line in {*told}] == [True] * (attribute == "grad")
+    with pytest.raises(NotElastic, match=f"read in {hook}") if attribute == "grad" else nullcontext():
+        fit(reading, max_steps=2)
     assert "grad" not in vars(nn.Parameter)
 
 

@@ -3,12 +3,14 @@
 import dataclasses
 import pickle
 import sys
+from contextlib import nullcontext
 
 import pytest
 import torch
 from support.lazy import Lazy, needs
 
 from elaswave.base.log import Notices, log
+from elaswave.errors import NotElastic
 
 pytestmark = needs("dev", "transformers")
 adapter = Lazy("elaswave.integrations.transformers")
@@ -113,8 +115,8 @@ def test_tokens_are_counted_once_unless_the_batch_has_changed(cuts, capfd):
     assert cuts or capfd.readouterr().out.count("counts") == 4
 
 
-@pytest.mark.parametrize(("reads", "accumulation", "lines"), [(True, 2, 1), (False, 2, 0), (True, 1, 0)])
-def test_a_read_of_gradients_that_lack_other_batches_is_told(reads, accumulation, lines, capfd):
+@pytest.mark.parametrize(("reads", "accumulation"), [(True, 2), (False, 2), (True, 1)])
+def test_a_read_of_gradients_that_lack_other_batches_is_refused(reads, accumulation):
     class Clipping(adapter.Trainer):
         def training_step(self, model, *rest):
             loss = super().training_step(model, *rest)
@@ -122,6 +124,6 @@ def test_a_read_of_gradients_that_lack_other_batches_is_told(reads, accumulation
                 torch.nn.utils.clip_grad_norm_(model.parameters(), 1)
             return loss
 
-    make(Clipping, gradient_accumulation_steps=accumulation).train()
-    assert capfd.readouterr().err.count(".grad is read within training_step") == lines
+    with pytest.raises(NotElastic, match="read within training_step") if reads and accumulation > 1 else nullcontext():
+        make(Clipping, gradient_accumulation_steps=accumulation).train()
     assert "grad" not in vars(torch.nn.Parameter)

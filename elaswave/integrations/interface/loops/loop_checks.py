@@ -6,7 +6,6 @@ import weakref
 from types import CodeType
 from typing import Any, Protocol
 
-from elaswave.base.log import Notices
 from elaswave.config import Config, ScriptState
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface.launched import role
@@ -92,7 +91,6 @@ class LoopChecks:
         self._backward_name = backward_name
         self._place_of_backward = list[Any]()  # the script's call stack at the step's first backward call
         self._edits = dict[int, bool]()  # by round of the step, whether the script has changed `.grad` before it
-        self._notices = Notices()
 
     def begin_step(self) -> None:
         self._edits = {}
@@ -159,20 +157,14 @@ class LoopChecks:
         role.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
 
     def check_iterators(self, script_loop: ScriptLoop | None) -> None:
-        """Raise or warn if the loop's body has advanced another iterator in a batch that is repeated after a failure.
-
-        A worker may be the only one to repeat a batch, so each worker warns for itself.
-        """
+        """Raise NotElastic if the loop's body has advanced another iterator in a batch that was repeated."""
         script = loop_of(self._training.job).script
         moved = script.moved_iterators
         if not moved or script_loop is None:
             return
         script.moved_iterators = {}
-        for path in sorted(path for number, path in moved.items() if number not in script_loop.feeding_ids):
-            difference = NotElastic("the iterator", f"{path}, {script_loop.place}", *ADVANCED_IN_BODY)
-            if this_worker.may_fall_back and not self._training.is_resumed:
-                raise difference
-            self._notices.tell(path, f"in step {self._training.job.step + 1}, {difference}")
+        if paths := [path for number, path in moved.items() if number not in script_loop.feeding_ids]:
+            raise NotElastic("the iterator", f"{min(paths)}, {script_loop.place}", *ADVANCED_IN_BODY)
 
     def check_skipped(self, batch: int, skipped: int) -> None:
         """Raise NotElastic if a script that resumes with another step size skips the wrong number of batches.

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import numpy as np
@@ -13,8 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, RandomSampler, Sampler, SequentialSampler, WeightedRandomSampler
 from torch.utils.data._utils import fetch
 
-from elaswave.base.log import warn_once
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.data import order, permutations
 from elaswave.script.data.batches import Batches, SeededBatches
 
@@ -178,10 +178,11 @@ def test_a_large_epoch_is_drawn_once_and_never_sent(name, monkeypatch):
     assert sizes.count(len(data)) == 2
 
 
-@pytest.mark.parametrize(("is_unedited", "asks", "lines"), [(True, True, 1), (True, False, 0), (False, True, 0)])
-def test_an_unedited_script_is_told_once_that_its_sampler_finds_no_group(is_unedited, asks, lines, monkeypatch, capfd):
+@pytest.mark.parametrize("right", ["", "is imported", "doesn't ask", "has resumed", "is alone"])
+def test_an_unedited_script_falls_back_if_its_sampler_asks_for_the_group(right, monkeypatch):
     monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
-    monkeypatch.setattr(order, "this_worker", SimpleNamespace(is_unedited=is_unedited))
-    warn_once.cache_clear()
-    steps_of(ByRank() if asks else Untold(8), epochs=2)
-    assert capfd.readouterr().err.count("a sampler asks for the process group, and finds none") == lines
+    worker = SimpleNamespace(is_unedited=right != "is imported", has_earlier_work=right == "has resumed")
+    monkeypatch.setattr(order, "this_worker", worker)
+    monkeypatch.setattr(order, "arrival", SimpleNamespace(initial_workers=lambda: 1 if right == "is alone" else 2))
+    with nullcontext() if right else pytest.raises(NotElastic, match="asks for the process group"):
+        assert steps_of(Untold(8) if right == "doesn't ask" else ByRank(), epochs=2)
