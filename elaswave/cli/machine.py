@@ -10,13 +10,15 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
-from elaswave.base import linux, releases
+from elaswave.base import linux, processes, releases
+from elaswave.base.child_process import ChildProcess
+from elaswave.base.clock import Deadline
 from elaswave.base.kernels.library import LOOPS, SCHEDULING, SEAL, load
 from elaswave.base.limits import cpu_quota, kernel_text, memory_limit, process_limit, soft_limit
 from elaswave.communicator.link import PROBE_BYTES
@@ -46,7 +48,7 @@ from elaswave.communicator.link import ReadProbe
 probe = ReadProbe()
 sys.stdout.buffer.write(probe.published)
 sys.stdout.flush()
-sys.stdin.read()  # until `Popen` closes it at the end of its context
+sys.stdin.read()  # until its parent ends, or kills it
 """
 _READER_SCRIPT = """
 import struct, sys
@@ -224,18 +226,21 @@ def _libraries_problem() -> str:
 
 def _can_read_peer_memory() -> bool:
     """Return whether one process may read another's memory here, as workers do, by trying it with two new ones."""
+    deadline = Deadline(_READ_TIMEOUT_S)
     pipe = subprocess.PIPE
     silent = subprocess.DEVNULL
-    with subprocess.Popen(
-        [sys.executable, "-c", _PUBLISHER_SCRIPT], stdin=pipe, stdout=pipe, stderr=silent
-    ) as publisher:
-        assert publisher.stdout is not None
-        probe = publisher.stdout.read(PROBE_BYTES)
-        try:
-            command = [sys.executable, "-c", _READER_SCRIPT, str(publisher.pid), probe.hex()]
-            return subprocess.run(command, stderr=silent, timeout=_READ_TIMEOUT_S).returncode == 0
-        except subprocess.TimeoutExpired:
+    publisher = subprocess.Popen([sys.executable, "-c", _PUBLISHER_SCRIPT], stdin=pipe, stdout=pipe, stderr=silent)
+    assert publisher.stdin is not None
+    assert publisher.stdout is not None
+    with publisher.stdin, publisher.stdout as output, ExitStack() as cleanup:
+        cleanup.callback(ChildProcess(publisher).kill)
+        if not processes.is_readable(output.fileno(), deadline.left_s()):
             return False
+        probe = os.read(output.fileno(), PROBE_BYTES)
+        command = [sys.executable, "-c", _READER_SCRIPT, str(publisher.pid), probe.hex()]
+        reader = ChildProcess(subprocess.Popen(command, stderr=silent))
+        reader.wait(deadline)
+        return reader.kill() == 0
 
 
 def _synchronized() -> bool | None:

@@ -4,17 +4,17 @@ That happens once, before any worker starts. The user's code runs in a separate 
 """
 
 import contextlib
-import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, Pipe
 
+from elaswave.base.child_process import ChildProcess
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.base.plugins import import_named
-from elaswave.base.process_watch import wait_for_end
 from elaswave.config import Config
 from elaswave.config.loading import names_user_code, trained_sources
 from elaswave.config.training import Source
@@ -60,35 +60,32 @@ def _tokenize(config: Config) -> None:
 
 def _try_out_in_child(trial: Trial, config: Config, patience_s: float | None, say_why: Callable[[], None]) -> None:
     """Run `trial` in a new process, and raise its ConfigError. Give up silently after `patience_s`, if set."""
-    context = multiprocessing.get_context("spawn")
-    receiver, sender = context.Pipe(duplex=False)
-    process = context.Process(target=_child_main, args=(trial, config, os.getcwd(), sender))
-    process.start()
-    sender.close()
+    here, there = Pipe()
+    with there:  # no process of `multiprocessing`, for which Python waits at its exit even if it can't be killed
+        command = [sys.executable, "-m", __name__, str(there.fileno())]
+        child = ChildProcess(subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[there.fileno()]))
     error = None
     try:
-        if not receiver.poll(QUIET_S):
-            say_why()
-        with contextlib.suppress(EOFError):  # the process has died; the workers will report the error
-            error = receiver.recv() if receiver.poll(patience_s) else None
-        wait_for_end(process.pid or 0, Deadline(EXIT_TIMEOUT_S))
+        with here, contextlib.suppress(EOFError, ConnectionError):  # it has died; the workers will report the error
+            here.send((trial, config))
+            if not here.poll(QUIET_S):
+                say_why()
+            error = here.recv() if here.poll(patience_s) else None
+        child.wait(Deadline(EXIT_TIMEOUT_S))
     finally:
-        process.kill()
-        if wait_for_end(process.pid or 0, Deadline(EXIT_TIMEOUT_S)):  # `join` has no limit once the child's files close
-            process.join()
-        receiver.close()
+        child.kill()
     if error is not None:
         raise error
 
 
-def _child_main(trial: Trial, config: Config, folder: str, answer: Connection) -> None:
-    """Try the config's data and classes in the child process, and send its ConfigError, or None, through `answer`.
+def _child_main(parent: Connection) -> None:
+    """Run the trial that the parent sends with its config, and answer with the ConfigError, or None.
 
-    `folder` is the user's working directory, from which their modules are imported.
+    As in workers, `python -m` lets the user's modules be imported from the working directory.
     """
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     bootstrap.die_with_parent(os.getppid())
-    sys.path.insert(0, folder)  # as in workers, which are started with `python -m`
+    trial, config = parent.recv()
     os.environ.update(AS_IN_A_WORKER | {"HF_DATASETS_DISABLE_PROGRESS_BARS": "1"})
     config_error = None
     try:
@@ -97,7 +94,7 @@ def _child_main(trial: Trial, config: Config, folder: str, answer: Connection) -
         config_error = error
     except Exception:  # the code may only work inside a job
         config_error = None
-    answer.send(config_error)
+    parent.send(config_error)
 
 
 def _try_groups(config: Config) -> None:
@@ -130,3 +127,7 @@ def try_out(config: Config) -> None:
         from elaswave.engines.pipeline.data.dataset import build_dataset
 
         build_dataset(config)
+
+
+if __name__ == "__main__":
+    _child_main(Connection(int(sys.argv[1])))

@@ -34,6 +34,7 @@ from itertools import islice
 from pathlib import Path
 from typing import IO
 
+from elaswave.base.child_process import ChildProcess
 from elaswave.base.clock import Deadline
 from elaswave.base.files import contains, write_file
 from elaswave.base.log import log
@@ -320,14 +321,14 @@ def run_batch(allocation: Allocation, srun_command: Sequence[str]) -> int:
     This doesn't wait for srun, which waits for a failed node until Slurm gives that up: by default for five minutes.
     """
     logs = {variable: os.readlink(f"/proc/self/fd/{fd}") for fd, variable in enumerate(LOG_VARIABLES, start=1)}
-    srun = subprocess.Popen(srun_command, env=os.environ | logs)
+    srun = ChildProcess(subprocess.Popen(srun_command, env=os.environ | logs))
     while True:
-        has_srun_exited = _wait(srun, HEARTBEAT_S)
+        has_srun_exited = srun.wait(Deadline(HEARTBEAT_S))
         allocation.records.poll(RUNNING)
         if has_srun_exited or allocation.records.must_end_allocation:
             break
     status = allocation.end()
-    _wait(srun, EXIT_S)
+    srun.wait(Deadline(EXIT_S))
     return status
 
 
@@ -363,26 +364,19 @@ def _run_agent(allocation: Allocation, command: Sequence[str], notice: threading
     for copier in copiers:
         copier.start()
     time_limit = None
-    is_late = False
-    while not _wait(agent, HEARTBEAT_S):
+    child = ChildProcess(agent)
+    while not child.wait(Deadline(HEARTBEAT_S)):
         allocation.records.poll(RUNNING)
         if notice.is_set():
             notice.clear()
             time_limit = allocation.time_limit()
         if time_limit is not None and time_limit.left_s() < END_MARGIN_S:
             log.error("error: the time limit leaves no more time to save; ask for more notice: --signal=TERM@SECONDS")
-            is_late = True
-            agent.kill()
+            child.begin_kill()
+            return EXIT_STOPPED  # the time that is left is needed to requeue the job
     for copier in copiers:
         copier.join(EXIT_S)
-    return EXIT_STOPPED if is_late else shell_status(agent.returncode)
-
-
-def _wait(process: "subprocess.Popen[bytes]", timeout_s: float) -> bool:
-    """Wait for a process for at most `timeout_s`, and return whether it has exited."""
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        process.wait(timeout_s)
-    return process.returncode is not None
+    return shell_status(child.kill())
 
 
 def main(role: str, state: str, *command: str) -> int:

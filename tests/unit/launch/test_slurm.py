@@ -2,13 +2,16 @@
 
 import itertools
 import os
+import signal
 import subprocess
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.recipes import ROOT
 
+from elaswave.base.clock import Deadline
 from elaswave.launch import slurm
 from elaswave.launch.slurm import BATCH, RUNNING, SILENT_POLLS, Allocation, Records
 from elaswave.launch.unedited import marks
@@ -149,6 +152,21 @@ def test_a_job_that_is_not_there_cannot_be_joined(tmp_path):
 def test_time_left(answer, seconds, ended):
     limit = ended([0], state=answer)[0].time_limit()
     assert (limit and limit.timeout_s) == seconds
+
+
+def test_an_agent_that_outlasts_its_sigkill_does_not_keep_the_job_from_being_requeued(monkeypatch):
+    monkeypatch.setattr(slurm, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(slurm, "_copy_lines", lambda pipe, descriptor: pipe.close())
+    notice = threading.Event()
+    notice.set()
+    allocation = Mock(**{"time_limit.return_value": Deadline(1.0)})
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as agent:
+        with monkeypatch.context() as hung:
+            hung.setattr(subprocess, "Popen", lambda *_, **__: agent)
+            hung.setattr(os, "kill", kill := Mock())
+            assert slurm._run_agent(allocation, [], notice) == slurm.EXIT_STOPPED
+        kill.assert_called_once_with(agent.pid, signal.SIGKILL)
+        assert agent.poll() is None
 
 
 def test_lines_of_several_nodes_stay_whole(tmp_path):

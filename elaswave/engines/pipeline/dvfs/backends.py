@@ -1,6 +1,5 @@
 """Back ends that set device clocks: a simulation, NVML, or the kernel's cpufreq."""
 
-import atexit
 import importlib
 import os
 import sys
@@ -56,7 +55,7 @@ def nearest(range_mhz: Sequence[int], mhz: float) -> int:
 
 
 class _HardwareBackend:
-    """Devices whose clocks are restored by this process, also at its exit, or by the restorer if it is killed."""
+    """Devices whose clocks are restored by `reset`, or by the restorer if this process ends without it."""
 
     def __init__(self, backend: str, settings: Dvfs, ranges: Mapping[int, tuple[int, ...]]) -> None:
         """Start the process that restores clocks after a crash; `ranges` has each device's allowed clocks in MHz."""
@@ -83,7 +82,6 @@ class _HardwareBackend:
         """Restore the original clocks, and end the process that would have done so after a crash."""
         if self._restorer is not None:
             self._restore()
-            atexit.unregister(self._at_exit)
             self._restorer.close()
             self._restorer = None
 
@@ -97,12 +95,6 @@ class _HardwareBackend:
         if self._restorer is None:
             self._restore_actions = self._make_restore_actions()
             self._restorer = Restorer(self._restore_actions)
-            atexit.register(self._at_exit)
-
-    def _at_exit(self) -> None:
-        """Restore the clocks when the process that set them exits, but not when a fork of it does."""
-        if os.getpid() == self._owner_pid:
-            self.reset()
 
     def _make_restore_actions(self) -> list[RestoreAction]:
         """Return what the restorer process must do to give the devices their original clocks back."""

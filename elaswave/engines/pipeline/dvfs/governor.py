@@ -9,16 +9,20 @@ Only devices with time to spare get a ceiling: the others may still boost by the
 
 import os
 import statistics
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from queue import SimpleQueue
+from typing import Any
 
 import torch
 
 from elaswave.base.clock import Deadline
+from elaswave.base.log import log
 from elaswave.config import Config, DvfsBackend
 from elaswave.engines.pipeline.dvfs import backends
 from elaswave.engines.pipeline.dvfs.backends import Backend, Simulated, open_backend
@@ -43,6 +47,7 @@ SAMPLES = 10  # a real device's clock is the median of so many readings, each at
 SAMPLE_S = 0.5  # between two readings; this doubles with each further choice for a plan, as choosing takes time
 SAMPLE_MAX_S = 6.0
 JITTER = 0.02  # the share by which a real clock may differ from the expected one
+CLOSE_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,7 +144,9 @@ class Governor:
         self._reading: Future[None] | None = None
         self._next_reading = Deadline(0.0)
         self._cores: Sequence[int] = ()  # the CPU affinity to restore at the end
-        self._thread = ThreadPoolExecutor(1, "clocks")
+        self._calls = SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None]()
+        # Python would wait at its exit for an executor's thread, also for one that is stuck in a driver.
+        self._thread = threading.Thread(target=self._serve, name="elaswave-clocks", daemon=True)
         # gives all members' chosen clocks, and the MHz applied here
         self._request: Future[tuple[Clocks, int]] | None = None
         self._mhz = 0
@@ -152,6 +159,7 @@ class Governor:
         if (backend := self._backend) is not None:
             self._mhz = backend.get(self._device)
             self.supported_mhz = [backend.nominal_mhz(self._device), *backend.range_mhz(self._device)]
+            self._thread.start()
         if isinstance(backend, Simulated):
             self._throttle = Throttle(backend.profile, backend.range_mhz(self._device)[-1], self._recorder.clock)
         if self._config.dvfs.backend is DvfsBackend.CPUFREQ:
@@ -282,22 +290,38 @@ class Governor:
         return mark_throttled_part
 
     def close(self) -> None:
-        """Restore the device's original clock and the process's CPU affinity."""
-        self._thread.shutdown(cancel_futures=True)
+        """Restore the device's original clock, unless its driver hangs, and the process's CPU affinity."""
         if self._backend is not None:
-            self._backend.reset()
+            self._submit(self._backend.reset)
+            self._calls.put(None)
+            self._thread.join(CLOSE_TIMEOUT_S)
+            if self._thread.is_alive():
+                log.warning("the device's driver doesn't answer; its clock is restored when this process has ended")
         if self._cores:
             os.sched_setaffinity(0, self._cores)
         self._backend = None
         self._choose = None
         self._cores = ()
 
+    def _submit(self, call: Callable[[], Any]) -> Future[Any]:
+        """Queue a call for the one thread that uses the backend."""
+        future = Future[Any]()
+        self._calls.put((call, future))
+        return future
+
+    def _serve(self) -> None:
+        for call, future in iter(self._calls.get, None):
+            try:
+                future.set_result(call())
+            except Exception as error:
+                future.set_exception(error)
+
     def _read_clock(self) -> None:
         """Read the device's clock in the background, if that is due and the last reading has returned."""
         backend = self._backend
         if backend is not None and self._next_reading.passed() and (self._reading is None or self._reading.done()):
             self._next_reading = Deadline(self._next_reading.timeout_s)
-            self._reading = self._thread.submit(lambda: self._readings_mhz.append(backend.get(self._device)))
+            self._reading = self._submit(lambda: self._readings_mhz.append(backend.get(self._device)))
 
     def _choose_anew(self, nominal_mhz: int) -> None:
         """Adopt a nominal clock, and choose the plan's clocks as if every device would apply its own."""
@@ -309,7 +333,7 @@ class Governor:
         self._start(partial(self._choose, self._available))
 
     def _start(self, choose: Callable[[], Clocks]) -> None:
-        """Call `choose` for all workers' clocks, and set this device's, in the one thread that uses the backend."""
+        """Call `choose` for all workers' clocks, and set this device's, in the background."""
         backend = self._backend
         device = self._device
         member = self._member_index
@@ -324,4 +348,4 @@ class Governor:
                 self._planned_slowdown = chosen.request.profile.slowdown(max(mhz, chosen.mhz[member]))
             return chosen, backend.set(device, mhz, may_exceed=may_exceed)
 
-        self._request = self._thread.submit(ask)
+        self._request = self._submit(ask)

@@ -2,6 +2,8 @@
 
 import os
 
+import pytest
+
 from elaswave.lab.bench.parts.soak_leaks import Sample, resource_growth, sample_process
 
 
@@ -22,6 +24,19 @@ def test_a_leak_shows_and_the_first_buffers_do_not() -> None:
     )
     assert abs(steady["memory_per_recovery_kib"]) < 0.1
     assert steady["files_first"] == steady["files_last"] == 20
+
+
+@pytest.mark.parametrize("slope_kib", [0, 6])
+def test_a_single_step_is_told_from_a_slope_wherever_it_is(slope_kib: int) -> None:
+    for step_at in range(11, 190):
+        growth = resource_growth([sample(n, 1024 * (slope_kib * n + 2000 * (n >= step_at))) for n in range(200)])
+        assert (growth["memory_per_recovery_kib"], growth["memory_step_kib"]) == (slope_kib, 2000), step_at
+
+
+@pytest.mark.parametrize("every", [7, 25, 70])
+def test_a_leak_that_comes_in_steps_is_a_slope(every: int) -> None:
+    growth = resource_growth([sample(n, 10 * 1024 * (n - n % every)) for n in range(200)])
+    assert 4 < growth["memory_per_recovery_kib"] < 11
 
 
 def test_a_process_with_too_few_samples_has_no_figures() -> None:

@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -111,6 +112,24 @@ def gpus(monkeypatch: pytest.MonkeyPatch) -> FakeNvml:
     monkeypatch.setattr(governor_module, "SAMPLE_S", 0.0)
     monkeypatch.setattr(backends, "Restorer", Mock())  # its process wouldn't know these GPUs
     return library
+
+
+@pytest.mark.parametrize("call", ["nvmlDeviceGetClockInfo", "nvmlDeviceResetGpuLockedClocks"])
+def test_a_driver_that_hangs_holds_up_neither_closing_nor_pythons_exit(call, gpus, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(governor_module, "CLOSE_TIMEOUT_S", 0.01)
+    governor = Governor(from_mapping({"dvfs": {"backend": "nvml"}}), Recorder())
+    governor.open(WorkerLocation(rank=0, local_rank=0, cores=CORES))
+    restorer = backends.Restorer.return_value
+    answers = threading.Event()
+    setattr(gpus, call, lambda *_: answers.wait(TIMEOUT_S))
+    governor._read_clock()
+    governor.close()
+    assert "driver doesn't answer" in capsys.readouterr().err
+    restorer.close.assert_not_called()  # it unlocks the clock after this process
+    assert governor._thread.daemon
+    answers.set()
+    governor._thread.join(TIMEOUT_S)
+    restorer.close.assert_called_once_with()
 
 
 def settle(workers: Workers, is_reached=lambda clocks: True) -> list[int]:
