@@ -228,6 +228,8 @@ class Commit(ByWorker):
     """Number of the view whose workers voted for the step."""
     loss: float | None
     """Mean loss of the step."""
+    auxiliary: Mapping[str, float] | None = None
+    """The parts of `loss` that are `router_loss`, `z_loss` or `adapter_loss`."""
     norm: float | None = None
     """Norm of the gradient, before clipping."""
     digest: str | None
@@ -298,8 +300,9 @@ class SnapshotFields(TypedDict, total=False):
 
 
 class CommitFields(TypedDict, total=False):
-    """Fields of `Commit` if the config lacks the last step, clocks are set, or a collective backend carries tensors."""
+    """Fields of `Commit` that only some jobs have, such as those with clocks or with a collective backend."""
 
+    auxiliary: Mapping[str, float]
     last: int
     loop: int
     loaded: bool
@@ -633,7 +636,7 @@ class HeldOut(Event):
     name: str
     """Name of the set: the file or the source of its task."""
     loss: float | None
-    """Mean loss over all targets; null if it is not finite."""
+    """Mean loss over all targets, without auxiliary losses; null if it is not finite."""
     accuracy: float | None = None
     """Share of the targets that got the highest score, from 0 to 1; absent unless the model scores classes."""
     perplexity: float | None = None

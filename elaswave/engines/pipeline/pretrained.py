@@ -47,6 +47,7 @@ from elaswave.engines.pipeline.models.cutting import (
     ModuleLayer,
     PartNames,
     find_cuts,
+    loss_of,
     set_training,
     shell_of,
 )
@@ -88,13 +89,14 @@ class LoadedLM(CutLM):
         modes = {module: module.training for module in model.modules()}
         model.to("cpu", torch.float32).train()  # the layers keep the kernels of this mode
         cuts = find_cuts(self._model, "model")
+        self.loss_sum = loss_of(self._model)
         inside = set(self._model.parameters())
         if outside := [name for name, parameter in model.named_parameters() if parameter not in inside]:
             raise model_error(model, f"{outside[0]} belongs to no layer; use adapters inside the layers, such as LoRA")
         # The model's first call installs the hooks that record its routers. The layers must be cut afterwards, or each
         # of their copies would install more.
         try:
-            probe = Probe(model, has_mask=True)
+            probe = Probe(model, self.loss_sum, has_mask=True)
         except MODEL_ERRORS as error:
             why = f"is no causal language model that takes input_ids, attention_mask and labels: {error}"
             raise model_error(model, why) from error

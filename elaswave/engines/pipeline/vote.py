@@ -48,6 +48,7 @@ class Vote:
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
         renormalized_rows: the rows that embeddings with `max_norm` have renormalised, see `encode_renormalized_rows`.
         expert_loads: tokens per expert, of all routers with a bias that is updated.
+        auxiliary_losses: the part of `loss` that each auxiliary loss has.
         without_gradient: the indices of the parameters that no member has a gradient for.
     """
 
@@ -61,6 +62,7 @@ class Vote:
     fit: tuple[int, ...] = ()
     renormalized_rows: tuple[int, ...] = ()
     expert_loads: tuple[int, ...] = ()
+    auxiliary_losses: tuple[float, ...] = ()
     without_gradient: tuple[int, ...] = ()
 
     @property
@@ -130,6 +132,7 @@ class VoteSize(NamedTuple):
     num_row_words: int = 0
     num_experts: int = 0
     num_parameters: int = 0
+    num_auxiliary_losses: int = 0
 
 
 class _Sections:
@@ -139,7 +142,7 @@ class _Sections:
         """Split the flat buffer of a step's all-reduce, or new zeros, into its fields; five are per micro-batch."""
         lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
         lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
-        lengths += [size.num_row_words, size.num_experts]
+        lengths += [size.num_row_words, size.num_experts, size.num_micro_batches * size.num_auxiliary_losses]
         lengths += [math.ceil(size.num_parameters / ROWS_PER_WORD), size.num_shards]
         self.values = np.zeros(sum(lengths), np.int64) if values is None else values
         (
@@ -154,6 +157,7 @@ class _Sections:
             self.fit,
             self.renormalized_rows,
             self.expert_loads,
+            self.auxiliary_bits,
             self.with_gradient,
             self.digests,
         ) = np.split(self.values, np.cumsum(lengths[:-1]))
@@ -171,6 +175,9 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     sections.loss_bits[ids] = np.array([*ballot.losses.values()], np.float64).view(np.int64)
     sections.targets[ids] = [count.targets for count in counts]
     sections.weight_bits[ids] = np.array([count.weight for count in counts], np.float64).view(np.int64)
+    if size.num_auxiliary_losses and counts:
+        sums = np.array([np.asarray(count.auxiliary_sums) for count in counts])
+        sections.auxiliary_bits.reshape(size.num_micro_batches, -1)[ids] = sums.view(np.int64)
     rows = [(micro_batch, *span) for micro_batch, spans in ballot.gradient_spans.items() for span in spans]
     span_ids, starts, stops = np.array(rows, np.int64).reshape(-1, 3).T
     np.add.at(sections.layers_by_micro_batch, span_ids, stops - starts)
@@ -195,10 +202,12 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
     weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
     damaged_weights, damaged_snapshots = sections.damages.tolist()
     members_with_gradient = sections.with_gradient.view(np.uint16)[: size.num_parameters]
+    targets = int(sections.targets.sum())
+    auxiliary_sums = sections.auxiliary_bits.view(np.float64).reshape(size.num_micro_batches, -1).sum(0)
     return Vote(
         losses=tuple(sections.loss_bits.copy().view(np.float64).tolist()),
         correction=targets_per_step / weight if weight else 0.0,
-        targets=int(sections.targets.sum()),
+        targets=targets,
         limbs=tuple(sections.limbs.tolist()),
         digests=tuple(map(unsigned, sections.digests.tolist())),
         damaged_weights=damaged_weights,
@@ -206,6 +215,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
         fit=tuple(sections.fit.tolist()),
         renormalized_rows=tuple(sections.renormalized_rows.tolist()),
         expert_loads=tuple(sections.expert_loads.tolist()),
+        auxiliary_losses=tuple((auxiliary_sums / max(1, targets)).tolist()),
         without_gradient=tuple(np.flatnonzero(members_with_gradient == 0).tolist()),
     )
 

@@ -12,6 +12,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 import elaswave
 from elaswave.core import joining
 from elaswave.engines.pipeline import build
+from elaswave.engines.pipeline.models.cutting import next_token_loss
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.handles import PipelineJob
 from elaswave.lab.playback import mirrored_stages
@@ -143,7 +144,7 @@ def _record_plain(setup: Setup) -> list[_Layer]:
         passes = {
             trunk.embed_tokens: lambda _: trunk.embed_tokens(ids),
             trunk.layers[0]: partial(trunk.layers[0], position_embeddings=angles),
-            model.lm_head: lambda x: CausalLM.loss_sum(model.lm_head(trunk.norm(x)), ids),
+            model.lm_head: lambda x: next_token_loss(model.lm_head(trunk.norm(x)), ids),
         }
         layers = dict[torch.nn.Module, _Layer]()
         for module, compute in 2 * [*passes.items()]:  # the second time, there are earlier gradients

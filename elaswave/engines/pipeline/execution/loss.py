@@ -23,8 +23,9 @@ from torch.nn import functional
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from elaswave.base.device import CPU
-from elaswave.base.device_copies import copy_to_device, fetch
+from elaswave.base.device_copies import begin_to_fetch, copy_to_device, fetch
 from elaswave.base.user_code import name_of
+from elaswave.engines.pipeline.models.losses import WithAuxiliary
 from elaswave.errors import ConfigError, NumericsError
 
 IGNORED = -100  # integer targets of this value do not count, unless a loss of torch names another
@@ -54,10 +55,14 @@ TORCH_LOSSES = frozenset({*MODULES.values(), "gaussian_nll_loss"})
 
 
 class TargetCount(NamedTuple):
-    """The targets of a micro-batch that count, and the divisor of their losses: a number, or class weights."""
+    """The targets of a micro-batch that count, and the divisor of their losses: a number, or class weights.
+
+    `auxiliary_sums` has what each auxiliary loss adds for them. It reaches the host before the micro-batch's loss does.
+    """
 
     targets: int
     weight: float
+    auxiliary_sums: torch.Tensor | None = None
 
 
 SumAndCount = Callable[[Any, Any], tuple[torch.Tensor, TargetCount]]
@@ -293,6 +298,7 @@ class Loss:
     Attributes:
         has_single_samples: every micro-batch is one sample, and is divided by the number of its own targets that count,
             as squared gradients can't be corrected later.
+        auxiliary: the losses that `part` adds to the main one, by name.
         count: the targets of the last micro-batch.
         load_batch: ids of samples -> their inputs and targets, to explain a loss that is not finite.
     """
@@ -304,11 +310,12 @@ class Loss:
 
         With `is_sum`, nothing is divided: the whole step counts as one target. `dtype` is that of the layers.
         """
-        self._loss_sum = loss_sum
+        self.auxiliary = loss_sum.auxiliary if isinstance(loss_sum, WithAuxiliary) else {}
+        self._loss_sum = loss_sum.main if isinstance(loss_sum, WithAuxiliary) else loss_sum
         self.is_sum = is_sum
         self._dtype = dtype
         self.targets_per_step = 1 if is_sum else targets_per_step
-        self._sum_and_count, is_of_torch = sum_and_count_of(loss_sum)
+        self._sum_and_count, is_of_torch = sum_and_count_of(self._loss_sum)
         self._needs_autocast = dtype is not torch.float32 and not is_of_torch
         self._mean_checks_left = 0 if is_of_torch or isinstance(loss_sum, MicroBatchMean) else MEAN_CHECKS_MAX
         self._device = CPU
@@ -331,6 +338,7 @@ class Loss:
         return nullcontext()
 
     def sum_and_count(self, output: Any, targets: Any) -> tuple[torch.Tensor, TargetCount]:
+        """Return the sum of the main loss, and the targets that count in it."""
         with self._autocast():
             total, count = self._sum_and_count(output, targets)
         return _widened(total), count
@@ -357,6 +365,10 @@ class Loss:
             self.count = TargetCount(count_elements(targets, IGNORED), share)
         else:
             total, self.count = self.sum_and_count(output, targets)
+        if self.auxiliary:
+            sums = [loss(output, targets) for loss in self.auxiliary.values()]
+            total = sum(sums, total)
+            self.count = self.count._replace(auxiliary_sums=begin_to_fetch(torch.stack(sums).detach().double()))
         if self._mean_checks_left:  # afterwards, as a loss may use up what the layers have left in a list
             self._check_not_mean(output, targets)
         self._output = output

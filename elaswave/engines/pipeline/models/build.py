@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
 from elaswave.engines.pipeline.models.huggingface import CausalLM, from_path
+from elaswave.engines.pipeline.models.losses import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.models.transformer import (
     GPT,
@@ -109,6 +110,7 @@ class PretrainedModel:
             model.tie_as_in(self._file.names)
         self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]
         self._shared_names = _first_uses(self._specs)
+        self.loss_sum = _with_penalty(model.loss_sum) if config.adapter_rank else model.loss_sum
 
     def layers(self) -> list[LayerSpec]:
         """Return the layers of the model; with adapters, they pass a penalty on after the activations."""
@@ -123,16 +125,6 @@ class PretrainedModel:
             LayerSpec(partial(self._build_with_adapters, spec, first=number == 0), name=spec.name, cost=cost)
             for number, (spec, cost) in enumerate(zip(self._specs, costs, strict=True))
         ]
-
-    def loss_sum(self, output: Any, targets: torch.Tensor) -> torch.Tensor:
-        """Return the model's summed loss, plus the adapters' penalty times the number of targets.
-
-        The mean over the targets then has the penalty once.
-        """
-        if not self._config.adapter_rank:
-            return self.model.loss_sum(output, targets)
-        *parts, all_penalties = output
-        return self.model.loss_sum(_as_argument(parts), targets) + all_penalties.float().sum() * targets.numel()
 
     def _build_with_weights(self, spec: LayerSpec) -> nn.Module:
         layer = spec.build()
@@ -157,6 +149,18 @@ class PretrainedModel:
             for name, parameter in layer.named_parameters():
                 importance[name] = self._file.read(f"{self._name_in_file(spec, name)}.{IMPORTANCE}", parameter.shape)
         return Adapted(layer, importance, config, first=first)
+
+
+def _with_penalty(loss: LossPart) -> WithAuxiliary:
+    """Return the loss of a model whose layers are `Adapted`; its mean over the targets has their penalty once."""
+
+    def adapted(part: LossPart) -> LossPart:
+        return lambda output, targets: part(_as_argument(output[:-1]), targets)
+
+    parts = loss if isinstance(loss, WithAuxiliary) else WithAuxiliary(loss, {})
+    auxiliary = {name: adapted(part) for name, part in parts.auxiliary.items()}
+    auxiliary["adapter_loss"] = lambda output, targets: output[-1].float().sum() * targets.numel()
+    return WithAuxiliary(adapted(parts.main), auxiliary)
 
 
 class Adapted(nn.Module):

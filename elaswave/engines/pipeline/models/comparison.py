@@ -15,13 +15,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.models.cutting import (
-    IGNORED_LABEL,
-    MODEL_ERRORS,
-    PartNames,
-    next_token_loss,
-    set_training,
-)
+from elaswave.engines.pipeline.models.cutting import IGNORED_LABEL, MODEL_ERRORS, PartNames, loss_of, set_training
+from elaswave.engines.pipeline.models.losses import LossPart
 from elaswave.errors import ConfigError
 
 OTHER_VALUES = "computes other values when it is cut into layers; train it whole, in a loop of your own: docs/loop.md"
@@ -40,11 +35,12 @@ class Probe:
     """A few tokens, and what the whole model computes for them in evaluation mode, in which it is left."""
 
     @torch.no_grad()
-    def __init__(self, model: Any, *, has_mask: bool) -> None:
+    def __init__(self, model: Any, loss_sum: LossPart, *, has_mask: bool) -> None:
         """Run the whole model, which may raise its own errors. With `has_mask`, a token is masked as by padding."""
         tokens = torch.arange(2 * PROBE_TOKENS).view(2, -1) % model.config.get_text_config().vocab_size
         self._inputs = {"input_ids": tokens} | ({"attention_mask": (tokens.cumsum(1) > 0).long()} if has_mask else {})
         self._name = type(model).__name__
+        self._loss_sum = loss_sum
         set_training(model, False)
         with torch.compiler.set_stance(EAGER):
             self.expected = model(**self._inputs, labels=tokens, use_cache=False)
@@ -65,7 +61,7 @@ class Probe:
                     for name in parts.layers:
                         output = make_layer(parts, name).eval()(output)
                 if is_close(output[0] if isinstance(output, tuple) else output, self.expected.logits):
-                    loss = next_token_loss(output, targets) / (targets != IGNORED_LABEL).sum()
+                    loss = self._loss_sum(output, targets) / (targets != IGNORED_LABEL).sum()
                     return parts, is_close(loss, self.expected.loss)
             except MODEL_ERRORS:
                 continue
@@ -135,7 +131,7 @@ def narrow_copy(model: Any) -> tuple[Any, Probe] | None:
             narrow = type(model)(config).float()
             for parameter in narrow.parameters():  # a weight that begins at zero would hide a path through the model
                 parameter.detach().add_(torch.rand_like(parameter) - 0.5, alpha=NOISE)
-            probe = Probe(narrow, has_mask=False)
+            probe = Probe(narrow, loss_of(narrow), has_mask=False)
             if probe.expected.logits.isfinite().all():
                 return narrow, probe
     return None

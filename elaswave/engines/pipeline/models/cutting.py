@@ -28,11 +28,14 @@ from elaswave.base.formatting import counted
 from elaswave.config import Parallelism
 from elaswave.engines.pipeline.models import plain_batches
 from elaswave.engines.pipeline.models.internals import MODELS_INTERNALS
+from elaswave.engines.pipeline.models.losses import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.models.transformer import FLOAT32, keep_attributes
 from elaswave.errors import ConfigError
 
 IGNORED_LABEL = -100
 ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
+Z_LOSS = "z_loss_coefficient"  # of a model that keeps the normalizer of its softmax near 1
+HeadOutput = torch.Tensor | tuple[torch.Tensor, torch.Tensor]  # logits, with the routers' loss if there is any
 COUNTED_TOKENS: ContextVar[torch.Tensor | None] = ContextVar("counted_tokens", default=None)
 """While a layer runs: the mask of its tokens that are no padding."""
 MODEL_ERRORS = (
@@ -98,18 +101,39 @@ def find_cuts(model: Any, setting: str) -> list[PartNames]:
     return cuts
 
 
-def next_token_loss(output: torch.Tensor | tuple[torch.Tensor, torch.Tensor], targets: torch.Tensor) -> torch.Tensor:
-    """Return the loss that transformers computes for a micro-batch, times the number of its targets that count."""
-    logits, router_loss = output if isinstance(output, tuple) else (output, None)
-    total = functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
-    return total if router_loss is None else total + router_loss.mean() * (targets != IGNORED_LABEL).sum()
+def next_token_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
+    """Return the cross entropy of a micro-batch, summed over its targets that count."""
+    return functional.cross_entropy(_logits_in(output).flatten(0, 1).float(), targets.flatten(), reduction="sum")
+
+
+def _router_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
+    return output[1].mean() * int((targets != IGNORED_LABEL).sum())
+
+
+def _z_loss(coefficient: float, output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
+    """Return the z-loss of a micro-batch times its targets; as in transformers, it is a mean over all positions."""
+    mean = _logits_in(output).logsumexp(-1).float().square().mean()
+    return mean * (coefficient * int((targets != IGNORED_LABEL).sum()))
+
+
+def _logits_in(output: HeadOutput) -> torch.Tensor:
+    return output[0] if isinstance(output, tuple) else output
+
+
+def loss_of(model: Any) -> LossPart:
+    """Return the loss that transformers computes for a model's micro-batch, times the number of targets that count."""
+    config = model.config.get_text_config()
+    auxiliary: dict[str, LossPart] = {"router_loss": _router_loss} if getattr(config, ROUTER_LOSS, False) else {}
+    if coefficient := getattr(model, Z_LOSS, None):
+        auxiliary["z_loss"] = partial(_z_loss, coefficient)
+    return WithAuxiliary(next_token_loss, auxiliary) if auxiliary else next_token_loss
 
 
 class CutLM:
     """A language model that is cut into the layers `parts`, which a script or a config has named."""
 
     parts: PartNames
-    loss_sum = staticmethod(next_token_loss)
+    loss_sum: LossPart
 
     def check_stages(self, parallelism: Parallelism) -> str:
         """Return a warning if some stage gets no block; raise ConfigError if inseparable blocks leave it no layer."""

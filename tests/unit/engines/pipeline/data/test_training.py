@@ -1,5 +1,11 @@
 """A config trains packed documents and chats as transformers does, and its export stops at the end of text."""
 
+import math
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
 import pytest
 import torch
 from support.lazy import Lazy, needs
@@ -8,6 +14,7 @@ from support.models.corpora import CHAT_TEMPLATE, END, write_llama, write_rows, 
 from elaswave.cli import export
 from elaswave.config import load
 from elaswave.engines.pipeline.models.comparison import separates_documents
+from elaswave.engines.pipeline.models.cutting import Z_LOSS
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
 from elaswave.train import train
@@ -59,6 +66,48 @@ def test_the_routers_loss_counts_no_padding(tmp_path, monkeypatch):
     targets = ids[:, 1:].masked_fill(~mask, -100)
     expected = net(ids[:, :-1], attention_mask=mask, labels=targets, shift_labels=targets).loss.item()
     assert train(load(None, ONE_STEP), recorder=Recorder(())) == pytest.approx(expected, rel=1e-5)
+
+
+MAMBA = {"attn_layer_indices": [1], "mamba_n_heads": 4, "mamba_d_state": 4, "mamba_chunk_size": 8}
+AUXILIARY = {
+    "router_loss": ("mixtral", {"output_router_logits": True, "router_aux_loss_coef": 0.1, "num_local_experts": 4}),
+    "z_loss": ("bamba", {"z_loss_coefficient": 0.01, **MAMBA}),
+}
+
+
+@pytest.mark.parametrize("name", AUXILIARY)
+def test_an_auxiliary_loss_is_trained_and_told_apart_but_no_part_of_the_perplexity(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    kind, options = AUXILIARY[name]
+    sizes = {"vocab_size": 256, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2}
+    config = transformers.AutoConfig.for_model(kind, **sizes, num_attention_heads=2, num_key_value_heads=2, **options)
+    torch.manual_seed(0)
+    net = transformers.AutoModelForCausalLM.from_config(config)
+    net.save_pretrained("model")
+    tokens = torch.randint(256, (17,))
+    np.save("trained.npy", tokens.numpy())
+    np.save("held_out.npy", tokens.numpy())
+    rows = tokens.unfold(0, 9, 8)[:, None]
+    loss = sum(net(row[:, :-1], labels=row[:, 1:], shift_labels=row[:, 1:], use_cache=False).loss for row in rows) / 2
+    loss.backward()
+    norm = torch.nn.utils.get_total_norm([weight.grad for weight in net.parameters() if weight.grad is not None])
+    entropy = torch.nn.functional.cross_entropy(net(tokens[:-1].view(2, 8)).logits.flatten(0, 1), tokens[1:]).item()
+
+    events = []
+    words = ["--data.source=tokens", "--data.path=trained.npy", "--data.held_out_path=held_out.npy"]
+    words += ["--model.sequence_length=8", "--training.micro_batch_size=1"]
+    train(load(None, [*ONE_STEP, *words]), recorder=Recorder((SimpleNamespace(emit=events.append, close=list),)))
+    first = {event["kind"]: event for event in reversed(events)}
+    assert first["held_out"]["perplexity"] == pytest.approx(math.exp(entropy), rel=1e-5)
+    assert first["step_committed"]["loss"] == pytest.approx(loss.item(), rel=1e-6)
+    assert first["step_committed"]["auxiliary"] == {name: pytest.approx(loss.item() - entropy, rel=1e-4)}
+    assert first["step_committed"]["norm"] == pytest.approx(norm.item(), rel=1e-5)
+
+
+def test_no_causal_model_of_transformers_has_another_kind_of_z_loss():
+    sources = [file.read_text() for file in Path(transformers.models.__path__[0]).glob("*/modeling_*.py")]
+    causal = [source for source in sources if "z_loss" in source and "ForCausalLM(" in source]
+    assert {name for source in causal for name in re.findall(r"\w*z_loss\w+", source)} == {Z_LOSS}
 
 
 def test_token_ids_without_an_end_of_text_cannot_be_masked(tmp_path, net):

@@ -128,7 +128,10 @@ def test_the_comparison_of_a_config_draws_nothing(tmp_path):
 
 @pytest.mark.parametrize(
     ("name", "value", "why"),
-    [("PARAMETERS_MAX", 10, "can't be compared"), ("next_token_loss", lambda *_: torch.zeros(()), "has another loss")],
+    [
+        ("PARAMETERS_MAX", 10, "can't be compared"),
+        ("loss_of", lambda _: lambda *_: torch.zeros(()), "has another loss"),
+    ],
 )
 def test_a_config_is_refused_unless_its_layers_are_seen_to_give_the_loss(name, value, why, tmp_path, monkeypatch):
     save_config(tmp_path, "llama")
