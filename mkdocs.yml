@@ -74,9 +74,7 @@ nav:
       - events.md
       - scenarios.md
       - compatibility.md
-      - limits.md
       - patches.md
-      - upgrading.md
   - Develop:
       - repository/CONTRIBUTING.md
       - architecture.md

@@ -3,8 +3,6 @@
 Each fault is an empty file in the run folder, as a signal handler can create one. A crash's name ends with the
 number of workers that the job had.
 
-## Limits (GPUs and memory): Crashes and wrong results of NCCL
-
 Crashes on several nodes add up only if these share the run folder. A fatal signal prints the Python stacks of all
 threads to the worker's log, and once NCCL has begun to form, also the native stack. A crash is NCCL's if that stack
 passes through NCCL, or through torch's process group for it.

@@ -10,17 +10,9 @@ A gloo group can't be repaired or interrupted, so the survivors of a failure aba
 NCCL's reductions overlap with the backward pass; for 16-bit parameters the all-gather follows that pass. A step that a
 failure or an error of the group interrupts is finished over the built-in transport.
 
-## Limits (GPUs and memory): Settings of NCCL and gloo
-
-These variables matter for NCCL:
-
-- `TORCH_NCCL_USE_COMM_NONBLOCKING=0` makes groups blocking. A group that loses a worker while it connects then can't be
-  given up. After four of these, the job stays on the built-in transport.
-- `NCCL_RUNTIME_CONNECT` is 0 by default, so that groups connect in the background. With TRL's generation servers it is
-  1, as vLLM must have the same value.
-- `TORCH_NCCL_ASYNC_ERROR_HANDLING` holds only for the script's own groups. The job's groups use 0, so that an error
-  ends no worker.
-- An empty `NCCL_ALGO` allows NVLS, which torch 2.16 excludes in deterministic mode.
+`NCCL_RUNTIME_CONNECT` is 0, so that groups connect in the background; with TRL's generation servers it is 1, as vLLM
+must have the same value. The job's groups use `TORCH_NCCL_ASYNC_ERROR_HANDLING=0`, so that an error ends no worker. An
+empty `NCCL_ALGO` allows NVLS, which torch 2.16 excludes in deterministic mode.
 
 gloo listens at the same address as the built-in transport. An operation of gloo that all workers have begun may take
 30 s, and then counts as an error of the group.

@@ -117,7 +117,7 @@ class Elasticity(Section):
     collectives of a framework's script, whose results are then inexact. Otherwise such a job saves and ends."""
     may_lose: tuple[str, ...] = ()
     """Variables and buffers that the training doesn't need, as a refusal names them; `*` is all. Any other one that
-    [a failure would lose](limits.md#variables-that-a-failure-would-lose) ends the job when it is first seen."""
+    [a failure would lose](replacements.md#variables-that-a-failure-would-lose) ends the job when it is first seen."""
     recheck: Annotated[float, Field(ge=0, le=1)] = 0.01
     """Share of batches that a second worker recomputes, to detect [silent data
     corruption](guarantees.md#silent-data-corruption). Unless you set it, it applies only on CPUs, with several

@@ -3,17 +3,6 @@
 That is the mean over samples of the squared gradient. A measurement is a training loop in which each backward pass
 leaves squares in place of gradients, and no optimizer steps. So the job shares out the samples, sums exactly, and
 survives failures as in any loop. Each step adds its part to the importances, which are all the state that there is.
-
-## Limits (your own loop): Measuring importances for EWC
-
-`Fisher(model, names)` has only `measure` and `importances`, for penalties of a script's own. Frozen weights are
-measured if `names` lists them. Gradients in float16, a sample with a NaN gradient, and a weight that two reentrant
-checkpoints share raise an error.
-
-A measurement's steps count and are saved like others, but the Trainer writes no checkpoint during it. A failure costs
-at most one step: `samples_per_step`, or the Trainer's global batch. A `break` may end the task before a measurement.
-With a sharded model, a failure after the batches of that very step may end the job, which then saves a checkpoint to
-resume from.
 """
 
 import math

@@ -1,18 +1,6 @@
 """The largest job that is supported: what `elaswave bench growth --parts control` has run (pure).
 
-## Limits (launching): The size of a job, and open files
-
-If the lower end of `--nnodes`, with `--nproc-per-node`, exceeds the limit, every agent ends before it starts a worker.
-A running job refuses a node that would take it beyond the limit, and continues. The simulator and the playback accept
-any size, and mark those that a real job may not have.
-
-The coordinator has one connection to each node; if its hard limit of open files is too low for that, the job ends at
-its start. Agents and workers raise their soft limit to the hard one, up to 65,536. A worker that has no file left for a
-link ends with an error that names the limit.
-
-`ulimit -n 1024` is enough for ElasWave's own connections. From about a thousand ranks on, a job needs a higher hard
-limit with gloo, with a script's own `TCPStore`, for a sharded script's own large reductions, and on CPUs with the
-built-in transport.
+The coordinator has one connection to each node, so its hard limit of open files is checked at the start.
 """
 
 SUPPORTED_WORKERS = 4096

@@ -2,16 +2,8 @@
 
 What only may cost a checkpoint is a warning, and delays no step.
 
-## Limits (checkpoints): The trial of folders
-
-A config without `checkpoint.every_steps` needs a shared run folder, unless `checkpoint.save_last` is off.
-Before the first step, each node writes, renames, links, overwrites and deletes a small file. A job that could never
-complete a checkpoint is refused, also if one node that writes parts can rename folders, while another can't. A node
-that can't delete files, or that writes no part, only gets a warning. Storage that doesn't answer within 20 s isn't
-judged. `elaswave doctor` tries the parent of the run folders on one machine, and `checkpoint.folder` if
-`ELASWAVE_CHECKPOINT_FOLDER` or `ELASWAVE_SETTINGS` names it.
-
-Nodes that join later are not tried, so their problems show at the next checkpoint.
+Each node writes, renames, links, overwrites and deletes a small file. Storage that doesn't answer within 20 s isn't
+judged.
 """
 
 import os

@@ -2,20 +2,7 @@
 
 A digest decides. A few readable settings come with it, to tell the user what differs.
 
-## Limits (launching): What must be equal on all workers
-
-These things are compared:
-
-- The releases of torch and Python; not other packages, or environment variables.
-- The script's text; not its comments and location, or the modules that it imports.
-- Its arguments, and the content of `.yaml`, `.toml`, `.ini` and `.cfg` files among them; not absolute paths, `--port`,
-  `--host`, `--device`, `--rank` and the like, `--quiet`, `--verbose`, or keys and passwords.
-- The names and shapes of parameters, and the class, options and learning rates of the optimizer.
-- The length and some samples of the dataset; not the location of its files.
-- `[model]`, `[data]`, `[training]`, `[optimizer]`, `[parallelism]`, `[snapshot]` and `[checkpoint]`. `elaswave launch`
-  keeps using the run folder's `started.toml`, so an edit of the config changes nothing there.
-
-Jobs of a framework's own engine compare releases and the engine's own settings.
+Left out is what may well differ between hosts: comments, absolute paths, options such as `--port`, and secrets.
 """
 
 import ast

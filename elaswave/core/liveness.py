@@ -1,17 +1,6 @@
 """Hang detection, the worker's side: report progress to the agent, with a timeout for the next report.
 
-## Limits (launching): When a worker counts as hanging
-
-A hang is noticed after these times:
-
-- A worker that others wait for is replaced after `elasticity.hang_factor` times the length of a step, and at least
-  `elasticity.hang_s`. In a repeated step, the timeout is four times as long as before.
-- Of workers that wait for each other, one is replaced after 10 s by default. The next view's reason names the cycle.
-- A worker that holds Python's interpreter lock is replaced after twice `elasticity.suspicion_s`, if a worker of its
-  node is awake, or another worker waits for it.
-
-`elasticity.hang_factor=0` leaves only the last of these. With `elasticity.on_hang=warn`, the others wait for up to
-`elasticity.collective_timeout_s`.
+In a repeated step, the timeout is four times as long as before.
 """
 
 from collections import deque

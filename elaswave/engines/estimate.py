@@ -3,11 +3,7 @@
 The formulas follow the code of loops of one's own, for AdamW with float32 weights and bfloat16 autocast. Sizes are in
 bytes, of one worker. None of the times has been measured on GPUs.
 
-## Limits (GPUs and memory): What `plan` counts
-
-Activations aren't included, nor what Python, torch and checkpoints need. "No NCCL" is the built-in transport, through
-host memory. Settings such as `training.numerics` and `snapshot.copies` count. These are the bytes per parameter, for n
-workers:
+These are the bytes per parameter, for n workers:
 
                                     DDP  ElasWave   fully_shard  sharded, under ElasWave
     device: weights and AdamW       12   12         12 / n       12 / n
@@ -25,18 +21,8 @@ A step includes the time in which the device waits for our Python, and what dete
 rates, which grows with the sequence length. A sharded step waits for its snapshots only if they take longer than its
 batches. Some steps wait for all of that time, which is left out.
 
-A failure counts until the replacement computes: repeated batches (of a sharded model, the whole step), moving the
-state, pinning memory, forming NCCL twice, and the slower steps in between. Each may be off by a factor of two.
-`elaswave report` shows a run's real wait for snapshots, their memory, and its recoveries.
-
-With tensor, context or expert parallelism, `--tokens` remains the tokens of a step divided by the number of workers:
-
-- A worker gathers only its part of a layer. No expert is split, so the largest shard counts.
-- From eight groups on, the snapshots' buffers have room for one group less. For 128 experts with `--ep 8` on 64 GPUs,
-  that is three experts of a layer in place of two.
-- Traffic and step include the activations and tokens that travel, without recomputation.
-- After a failure all wait for the replacement, so the whole of `--worker-start` is lost. The replacement fetches one
-  shard, and NCCL forms once.
+A failure counts until the replacement computes: repeated batches, moving the state, pinning memory, forming NCCL twice,
+and the slower steps in between.
 """
 
 from dataclasses import astuple, dataclass, replace

@@ -7,16 +7,8 @@ When all agents have exited or their nodes have failed, the first of these that 
 
     python -m elaswave.launch.slurm batch STATE srun ... python -m elaswave.launch.slurm node STATE torchrun ...
 
-## Limits (launching): The end of a job under Slurm
-
-A node counts as failed after 30 s without a heartbeat; a drained one finishes the job. If too few nodes are left, an
-unedited script first waits 2 minutes for another. The signal before the time limit may be TERM or USR1, and a save that
-still runs 10 s before the limit is abandoned. A requeued job keeps its number and its log. An unedited script with its
-own process group requeues itself even without a checkpoint, up to `MAX_REQUEUES` times.
-
-Only a batch script can set a job's exit status. If the training ends after the first node has failed, the job therefore
-releases its nodes and is requeued for a few seconds, on one node if Slurm lets it shrink. It then ends `COMPLETED` or
-`FAILED`, and dependencies hold. With `--no-requeue` it ends `CANCELLED`.
+Only a batch script can set a job's exit status. If the training ends after the first node has failed, the job is
+therefore requeued for a few seconds, on one node if Slurm lets it shrink.
 """
 
 import contextlib

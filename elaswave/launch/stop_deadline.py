@@ -5,12 +5,8 @@ scheduler gives, and what the workers have asked for: they time their steps and 
 launchers through their mailboxes, and all others through a file in the run folder. So no launcher cuts a save short
 that the scheduler would still allow.
 
-## Limits (checkpoints): How long a stop may take
-
-A stop may take `elasticity.leave_timeout_s`, the scheduler's notice, or what the workers ask for, whichever is longest.
-They ask for twice the time that a step and the last checkpoint took together. Once the stop's own save has begun, they
-ask for `leave_timeout_s` plus half of `elasticity.collective_timeout_s`, 320 s by default. A framework's sharded
-checkpoints are timed, too, but not the saves that a script writes itself.
+The workers ask for twice the time that a step and the last checkpoint took together. Once the stop's own save has
+begun, they ask for `leave_timeout_s` plus half of `elasticity.collective_timeout_s`.
 """
 
 import contextlib

@@ -42,7 +42,9 @@ def train(step):
 """
 HEAD = f"""# Python API
 
-Generated from the docstrings. The tests run every example after these lines; `job` comes from `ew.join()`.
+This page is generated from the docstrings. A call that can't work raises a `ConfigError`, which names
+the remedy. `help()` also shows an example for most methods. The tests run every example after these lines; `job` comes
+from `ew.join()`.
 
 ```python
 {SETUP}```
@@ -116,7 +118,7 @@ def api_page() -> str:
         parts.append(f"## {entry.title}\n\n{signature}{_markdown(entry.thing.__doc__)}")
         for name, function, is_property in members(entry):
             signature = "" if is_property else f"`{name}{_signature(function)}`\n\n"
-            parts.append(f"### {entry.prefix}.{name}\n\n{signature}{_markdown(function.__doc__)}")
+            parts.append(f"### {entry.prefix}.{name}\n\n{signature}{_prose(function.__doc__)}\n")
     parts += [f"## {title}\n\n{_markdown(docstring)}" for title, docstring in framework_docstrings().items()]
     return "\n".join(parts)
 
@@ -164,7 +166,13 @@ def _signature(function: Any) -> str:
 
 
 def _markdown(docstring: str) -> str:
-    """A docstring whose sections have become lists, and whose example a block of code."""
+    """A docstring whose example has become a block of code."""
+    example = example_of(docstring)
+    return _prose(docstring) + (f"\n\n```python\n{example}\n```\n" if example else "\n")
+
+
+def _prose(docstring: str) -> str:
+    """A docstring with lists for its sections, and without its example and its refusals."""
     lines = []
     for line in inspect.cleandoc(docstring).partition("\nExample:\n")[0].splitlines():
         if line in HEADINGS:
@@ -175,6 +183,6 @@ def _markdown(docstring: str) -> str:
             lines[-1] += f" {line.strip()}"
         else:
             lines.append(line.strip())
-    text = re.sub(r"docs/(\w+\.md)(#[\w-]+)?", r"[\1](\1\2)", "\n".join(lines).strip())
-    example = example_of(docstring)
-    return f"{text}\n\n```python\n{example}\n```\n" if example else f"{text}\n"
+    text = re.sub(r"^- `ConfigError`: .*\n?", "", "\n".join(lines), flags=re.MULTILINE)
+    text = re.sub(r"^Raises:\n(\n+(?!- )|\n*\Z)", "", text, flags=re.MULTILINE)
+    return re.sub(r"docs/(\w+\.md)(#[\w-]+)?", r"[\1](\1\2)", text.strip())

@@ -3,7 +3,6 @@
 import argparse
 import ast
 import inspect
-import json
 import re
 import textwrap
 import types
@@ -20,10 +19,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 from support.api_reference import api_page
 from support.diagrams import DIAGRAMS
-from support.limits import limits_page
 
 from elaswave.base.patches import declared_patches
-from elaswave.base.releases import all_tested
 from elaswave.cli.arguments import Parser
 from elaswave.cli.main import COMMANDS, module_of
 from elaswave.config import Config, given
@@ -35,7 +32,6 @@ from elaswave.run.events import Kind
 
 DOCS = Path(__file__).parents[2] / "docs"
 CHOICES_MAX = 10  # more are the kinds of events, which have a page of their own
-BOUNDS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
 HEAD = """# Settings
 
 A config is a TOML file with the sections below; [configs/](../configs/README.md) has examples. A script loads one with
@@ -43,37 +39,25 @@ A config is a TOML file with the sections below; [configs/](../configs/README.md
 
 ```
 elaswave run --checkpoint.every_steps 50 train.py                    # before the script's name
-elaswave launch configs/train/gpt_tiny.toml --workers 4 --checkpoint.every_steps 50
 ELASWAVE_SETTINGS="--checkpoint.every_steps 50" torchrun ... train.py
 ```
 
-Standbys start before the script, so its config can't set their number: use `elaswave run --spares 2`, or
-`--rdzv-conf=spares=2` with torchrun. Invalid settings are refused before anything starts. What must be known before a
-config is read has [environment variables](#environment-variables).
+Defaults are in brackets, unless they are empty. An invalid value is refused before anything starts. Standbys start
+before the script, so its config can't set their number: use `elaswave run --spares 2`, or
+`--rdzv-conf=spares=2` with torchrun.
 """
 
 
 SCENARIOS_HEAD = """# Scenarios
 
-A scenario is a TOML file with a list of faults, for the option `--faults` of `elaswave launch` and `elaswave run`, and
-for `elaswave inject` ([how to write one](faults.md#write-a-scenario)).
-[`configs/faults/`](../configs/README.md) has ready ones for most kinds.
-
-With a `phase`, the victim causes the fault itself, exactly at that point. Without one, the launcher causes it once
-the step before `step` is committed. So that short steps don't outrun it, the victim waits for it before `reduce`, for
-at most 2 s; not with `delay_s`, `after` or repetitions, nor under `elaswave inject`.
+These are the keys of a [scenario](faults.md#write-a-scenario), with their defaults in brackets. With a `phase`, the
+victim causes the fault itself, exactly at that point. Without one, the launcher causes it once the step before `step`
+is committed.
 
 Phases are the parts of a step (`forward`, `backward`, `reduce`, `vote`, `step`, `gather`, `commit`, `snapshot`) and
-those of a recovery (`detect`, `agree`, `plan`, `relink`, `restore`, `migrate`, `resume`). A scenario that names one
-which the job's engine lacks is refused before the first step.
-
-| the job trains with | it lacks |
-|---|---|
-| a pipeline, or a config | none |
-| your own loop or a framework, also with a sharded model | `vote`, `step`, `gather`, `resume` |
-| a DeepSpeed engine | `step`, `gather`, `migrate` |
-
-In your own loop and in a framework's, `backward` is the moment at which a batch gives its first parameter a gradient.
+those of a recovery (`detect`, `agree`, `plan`, `relink`, `restore`, `migrate`, `resume`). A pipeline has them all. Your
+own loop and a framework's lack `vote`, `step`, `gather` and `resume`, and DeepSpeed's engine lacks `step`, `gather` and
+`migrate`.
 
 ## All faults
 """
@@ -94,18 +78,16 @@ def settings_page() -> str:
     parts = [HEAD]
     for name, field in Config.model_fields.items():
         section = field.annotation
-        parts.append(f"## [{name}]\n\n{inspect.cleandoc(section.__doc__)}\n\n{_table(section)}")
+        parts.append(f"## [{name}]\n\n{inspect.cleandoc(section.__doc__)}\n\n{_keys(section)}")
     parts += ["".join(module.__doc__.partition("## ")[1:]) for module in (torchrun_flags, given)]
     return re.sub(r"docs/(\w+\.md)(#[\w-]+)?", r"[\1](\1\2)", "\n".join(parts))
 
 
-def _table(section: type[BaseModel], keys: list[str] | None = None) -> str:
+def _keys(section: type[BaseModel], keys: list[str] | None = None) -> str:
+    """A list of the keys, each with its default and its description."""
     told = {key: text for base in reversed(section.__mro__[:-2]) for key, text in _sentences(base).items()}
-    rows = ["| key | default | meaning |", "|---|---|---|"]
-    for key in section.model_fields if keys is None else keys:
-        field = section.model_fields[key]
-        rows.append(f"| `{key}` | {_default(field)} | {told[key]}{_limits(field, told[key])} |")
-    return "\n".join(rows) + "\n"
+    fields = {key: section.model_fields[key] for key in (section.model_fields if keys is None else keys)}
+    return _list(f"`{key}`{_default(field)}: {told[key]}{_unnamed(field, told[key])}" for key, field in fields.items())
 
 
 def _sentences(section: type) -> dict[str, str]:
@@ -114,7 +96,7 @@ def _sentences(section: type) -> dict[str, str]:
     found = {}
     for field, below in pairwise(body):
         if isinstance(field, ast.AnnAssign) and isinstance(below, ast.Expr):
-            found[field.target.id] = " ".join(below.value.value.split()).replace("|", "\\|")
+            found[field.target.id] = " ".join(below.value.value.split())
     return found
 
 
@@ -123,30 +105,18 @@ def _list(items: Iterable[str]) -> str:
 
 
 def _default(field: FieldInfo) -> str:
-    if field.default is PydanticUndefined:
-        return ""
+    """The default in brackets; nothing if it is empty."""
     value = field.default.value if isinstance(field.default, Enum) else field.default
-    if value in ("", (), {}):
-        return f"`{json.dumps(value)}`"
-    if value is None:
+    if value in (PydanticUndefined, None, "", (), {}):
         return ""
-    if isinstance(value, BaseModel):
-        return "see there"
-    return f"`{str(value).lower() if isinstance(value, bool) else value}`"
+    return f" (`{str(value).lower() if isinstance(value, bool) else value}`)"
 
 
-def _limits(field: FieldInfo, description: str) -> str:
-    """The bounds of a number, or the choices if the description doesn't name them all."""
-    limits = [
-        f"{sign}{getattr(rule, name):,}"
-        for rule in field.metadata
-        for name, sign in BOUNDS.items()
-        if getattr(rule, name, None) is not None
-    ]
+def _unnamed(field: FieldInfo, description: str) -> str:
+    """A sentence with the choices, if the description doesn't name them all."""
     choices = [f"`{choice}`" for choice in _choices(field.annotation) if choice]
-    if len(choices) <= CHOICES_MAX and not all(choice in description for choice in choices):
-        limits = choices
-    return f" ({', '.join(limits)})" if limits else ""
+    is_needed = len(choices) <= CHOICES_MAX and not all(choice in description for choice in choices)
+    return f" One of {', '.join(choices)}." if is_needed else ""
 
 
 def _choices(kind: Any) -> list[str]:
@@ -159,11 +129,11 @@ def _choices(kind: Any) -> list[str]:
 
 def scenarios_page() -> str:
     """Every kind of fault with its keys."""
-    parts = [SCENARIOS_HEAD, _table(Fault)]
+    parts = [SCENARIOS_HEAD, _keys(Fault)]
     for name, kind in KINDS.items():
         keys = kind.own_keys()
-        parts.append(f"## {name}\n\n{inspect.cleandoc(kind.__doc__)}\n" + ("\n" + _table(kind, keys) if keys else ""))
-    parts.append(f"## [trace]\n\n{inspect.cleandoc(TraceReplay.__doc__)}\n\n{_table(TraceReplay)}")
+        parts.append(f"## {name}\n\n{inspect.cleandoc(kind.__doc__)}\n" + ("\n" + _keys(kind, keys) if keys else ""))
+    parts.append(f"## [trace]\n\n{inspect.cleandoc(TraceReplay.__doc__)}\n\n{_keys(TraceReplay)}")
     return "\n".join(parts)
 
 
@@ -184,7 +154,8 @@ def events_page() -> str:
 
 COMMANDS_HEAD = """# Commands
 
-This is what `--help` prints. With wrong arguments, a command exits with status 2 before anything starts.
+This is what `--help` prints, but an option that several commands have is described at the first of them. With wrong
+arguments, a command exits with status 2 before anything starts.
 """
 
 
@@ -195,13 +166,18 @@ class _Found(Exception):
 def commands_page() -> str:
     """Every command with its arguments."""
     parts = [COMMANDS_HEAD]
+    described: set[tuple[str, str]] = set()
     for name in COMMANDS:
         parser = _parser_of(name)
-        rows = [
-            f"`{_shown(action)}`: {(action.help or '') % {'default': action.default}}"
+        options = [
+            (f"`{_shown(action)}`", (action.help or "") % {"default": action.default})
             for action in parser._actions
             if not isinstance(action, argparse._HelpAction) and action.help != argparse.SUPPRESS
         ]
+        rows = [f"{option}: {text}" for option, text in options if (option, text) not in described]
+        if repeated := [option for option, text in options if (option, text) in described]:
+            rows.append(f"{', '.join(repeated)}: as above")
+        described.update(options)
         epilog = f"\n```\n{parser.epilog.strip()}\n```\n" if parser.epilog else ""
         parts.append(f"## {name}\n\n{parser.description}\n\n{_list(rows)}{epilog}")
     return "\n".join(parts)
@@ -231,15 +207,11 @@ def _shown(action: argparse.Action) -> str:
 PATCHES_HEAD = """# Patches
 
 To find a script's state, and to make frameworks elastic without edits, ElasWave replaces some functions of other
-libraries and inspects running code. This page is generated from the declarations of these patches; a test fails for
-a patch without one.
+libraries and inspects running code. A patch is applied only in processes that need it, and `elaswave doctor` checks
+them all. If a release lacks a private name that one relies on, an unedited script
+[falls back](compatibility.md#other-releases).
 
-A patch is applied only in processes that need it. The entries named `-internals` list the private names that an engine
-or adapter relies on. If a release lacks one, an unedited script [falls back](compatibility.md#other-releases).
-`elaswave doctor` checks all patches.
-
-Outside of a worker, `import elaswave` changes nothing in torch. It only sets a default for `CUBLAS_WORKSPACE_CONFIG`,
-which torch reads once. torchrun with another backend doesn't import it.
+Outside of a worker, `import elaswave` changes nothing in torch. It only sets a default for `CUBLAS_WORKSPACE_CONFIG`.
 
 ## One switch
 
@@ -253,35 +225,29 @@ one without, if the script follows these rules:
 
 - Give `job.keep` all that changes from step to step and matters: counters in a dict, averages, random generators.
   A batch that is computed again changes other variables twice.
-- Write the loop inside `with ew.join() as job:`.
-- Loops of Accelerate and Fabric can't continue after a failure. If they are unedited, all processes restart.
+- Write the loop inside `with ew.join() as job:`. Loops of Accelerate and Fabric restart after a failure.
+- Keep the setting when you resume, because it changes the numbers of the script's own generators.
 
-Generators that only the script's variables hold get other numbers than without the switch, so keep the setting when
-you resume.
+## What is patched
 
-## All patches
-
-Grouped by their switch; each with the releases that it was tested with.
+Each link leads to a patch's declaration, which has its reason, the names that it replaces or reads, and how to turn it
+off.
 """
 
 
 def patches_page() -> str:
-    by_switch = defaultdict(list)
+    """The names of the patches, by the library that they depend on."""
+    by_package = defaultdict(list)
     for path, patch in declared_patches():
-        releases = str(all_tested()[patch.tested]).replace(" to ", "–")
-        text = f"[**{patch.name}**](../elaswave/{path}) ({patch.package} {releases}). {patch.reason}"
-        for verb, targets in (("Replaces", (*patch.replaces, *patch.rewrites)), ("Uses", (*patch.reads, *patch.since))):
-            if targets:
-                text += f" {verb} {', '.join(f'`{target}`' for target in targets).replace(':', '.')}."
-        by_switch[patch.switch].append(text)
-    return "\n".join([PATCHES_HEAD, *(f"{_list(items)}\n> Switch: {switch}\n" for switch, items in by_switch.items())])
+        by_package[patch.package].append(f"[{patch.name}](../elaswave/{path})")
+    lines = (f"**{package}**: {', '.join(links)}" for package, links in by_package.items())
+    return f"{PATCHES_HEAD}\n{_list(lines)}"
 
 
 PAGES = {
     "api.md": api_page,
     "commands.md": commands_page,
     "events.md": events_page,
-    "limits.md": limits_page,
     "patches.md": patches_page,
     "scenarios.md": scenarios_page,
     "settings.md": settings_page,

@@ -1,18 +1,7 @@
 """Decides whom a primary refuses or delays: nodes beyond the limit or not ready, incompatible and late workers.
 
-## Limits (launching): Nodes that join
-
-A node with `--nnodes=1` never joins another, and `elaswave launch` takes up to 512 nodes; if it lacks workers, it
-prints the command that adds one. A failed node can be replaced once its failure is certain (`elasticity.suspicion_s`),
-and one that has left at once. A node that was cut off never starts a job of its own, and exits with 1 if the job is
-gone.
-
-A new node's workers join together, so the work is shared out only once. The first that is ready waits up to 30 s for
-those that are still starting. A replacement on a node of the job never waits for others, nor does any worker while the
-job has too few. `ranks 2-3 joined` is printed once these workers have the state and train.
-
-The upper limits of `--nnodes` of the job's first node and of the new node both apply. A node that was cut off rejoins
-by itself within `elasticity.rejoin_timeout_s`, unless it was replaced.
+A new node's workers join together, so that the work is shared out only once: the first that is ready waits up to 30 s
+for the others. A replacement never waits, nor does any worker while the job has too few.
 """
 
 from collections.abc import Collection

@@ -3,15 +3,6 @@
 A single failed worker is replaced. The job ends when every member has failed, or when members fail in the same step in
 several views in a row: then the cause is the step, not the worker.
 
-## Limits (launching): Errors that end a job
-
-A worker that fails is replaced, but the job ends in these cases:
-
-- Every worker has failed, as a member or before joining.
-- All but one have raised at the start, and no replacement has done better.
-- The same step has raised in three views in a row, or killed all workers three times in a row.
-- Some workers have failed in the same step `elasticity.tries` times in a row.
-
 A replacement that can't start never ends a job. After five failures in a row it is given up.
 """
 

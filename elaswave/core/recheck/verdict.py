@@ -6,8 +6,6 @@ proves a faulty processor, while other operations or arguments are caused by the
 
 No worker is expelled without proof: a false alarm is worse than a fault that is found later.
 
-## Limits (checks): Causes of a wrong result
-
 The causes are:
 
 - `processor`: on one of three or more workers, an operation has another result for the same arguments; the job rolls

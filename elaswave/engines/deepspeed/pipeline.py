@@ -1,16 +1,6 @@
 """Train the layers of a DeepSpeed `PipelineModule`, unchanged, with ElasWave's trainer.
 
 Parameters keep their DeepSpeed names, so each can load the other's checkpoints.
-
-## Limits (pipelines): Layers of a `PipelineModule`
-
-Two of DeepSpeed's results depend on its partition. Here they are those of a single stage, wherever the layers are cut:
-
-- All uses of a tied module share all its parameters. Across its stages, DeepSpeed shares only `tied_weight_attr`, which
-  has the same result unless both use another parameter, too.
-- Clipping takes the norm of all gradients. In float32 without ZeRO, DeepSpeed takes only those of its first stage.
-
-DeepSpeed checks its config for every number of workers.
 """
 
 import copy

@@ -3,24 +3,7 @@
 Its layers share their parameters with the script's model. Frozen weights are constants of the layers, like buffers:
 every worker has loaded them, so they need no optimizer state, no snapshots, and no transfer in a recovery.
 
-## Limits (pipelines): A script's model of transformers
-
-The model is converted to float32 on the host. Its layers must reproduce its logits and loss on a test input, or
-`job.pipeline` raises an error. Blocks that can't be separated, as Bloom's, become one layer. Checkpoints contain the
-frozen weights.
-
-Blocks keep their `compile()` and their activation checkpointing.
-
-A sample is a dict with these keys; other keys raise an error:
-
-- `input_ids`, of any length. Micro-batches are padded on the right, unless `collate=` is a data collator.
-- `labels`, not shifted; -100 is ignored. By default they are `input_ids`.
-- `attention_mask`, optional.
-- `position_ids`, optional. Where they begin anew, packed documents are kept apart, and the first token of each is no
-  target. A model whose layers would let them see each other, as Mamba's do, is refused.
-
-With `output_router_logits=True`, the load-balancing loss of a micro-batch covers the routers of all stages, and
-micro-batches are weighted by their number of labels. The last layer then returns `(logits, that loss)`.
+With `output_router_logits=True`, the last layer returns the logits and the balance loss of all stages' routers.
 """
 
 import json

@@ -17,15 +17,4 @@ repeat code has left its loop, all workers restart from a checkpoint that is one
 Read next:
 - `body` has the meetings, and what follows a recovery. `progress` decides there.
 - `variables` has the snapshots, and gives them to new workers and checkpoints.
-
-## Limits (pipelines): The variables of a pipeline's script
-
-- A new worker gets numbers, texts, containers, tensors, random generators and the attributes of the script's objects.
-  It doesn't get the position of a `zip` around the attempts, or changes of the dataset or of the model's attributes.
-- In a repeated body, `forward_backward` returns 0, and the code before `step()` sees the weights after the step. So
-  `job.is_main` is false there, and `step()` restores the values of the first run.
-- After the loop, other workers wait in `job.is_main` until the main worker has left the job's `with` block, for up to
-  half of `elasticity.collective_timeout_s`.
-- A run that resumes after a `break` repeats the last body, and so decides anew.
-- With `elasticity.script_state=off` or `explicit`, nothing is sent or repeated.
 """

@@ -1,12 +1,7 @@
 """The folders that `save_state` writes. A killed writer leaves no partial checkpoint, and has deleted none.
 
-## Limits (frameworks): Save hooks of Accelerate
-
-Save hooks run on every rank that calls `save_state`, and get a temporary folder. With an unsharded model each rank has
-its own, and the main process doesn't wait for the others, as a script may save there alone. So their files may arrive
-after the rest, and a rank without a worker writes none.
-
-So a hook that calls a barrier doesn't find the other ranks' files in its folder, and gets a warning.
+The main process doesn't wait for the other ranks' save hooks, as a script may save there alone. So their files may
+arrive after the rest.
 """
 
 import json

@@ -1,14 +1,7 @@
 """The loaders that `prepare` returns: what Accelerate makes for the script's rank, with the job's iteration.
 
-## Limits (frameworks): Prepared loaders
-
-A prepared loader has Accelerate's class, `DataLoaderShard` or `DataLoaderDispatcher`, and attributes such as
-`batch_sampler` and `total_batch_size`. Its iteration loads from the loader that the script has given to `prepare`.
-`skip_first_batches` works as a method and as a function. `next(iter(loader))` gives this rank's first batch, and begins
-no step; a standby waits there for its rank.
-
-A pickle or a deep copy is the framework's own loader for this rank, and doesn't belong to the job: it can't train, and
-keeps its rank's share when the job shrinks. A loader that is given to `prepare` loses its class, as under torchrun.
+`next(iter(loader))` gives this rank's first batch, and begins no step. A pickle or a deep copy is the framework's own
+loader for this rank.
 """
 
 import copy

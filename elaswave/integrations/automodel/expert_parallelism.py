@@ -4,14 +4,7 @@ Automodel builds and loads its model as for a single group. Only then are the ex
 rows: Automodel would cut each expert, along a dimension that only some numbers of groups divide. Its checkpoints, too,
 see a single group, so the converters of all its models work as they are.
 
-## Limits (frameworks that shard): Experts of NeMo Automodel
-
-`ep_size` neighbouring workers form a group. While a model is loaded or saved, a worker needs room for all the experts
-that it computes, and during a save for a second copy of them. Tokens travel by the `torch` dispatcher, which gathers
-all tokens of a group on each of its workers, so it sends more than DeepEP does.
-
-A checkpoint resumes with another `ep_size`, and a message says that the last digits differ. If an elastic run has
-written it, the job takes the `torch` dispatcher whichever is set, and says so.
+The `torch` dispatcher gathers all tokens of a group on each of its workers, so it sends more than DeepEP does.
 """
 
 from collections.abc import Iterator

@@ -2,19 +2,7 @@
 
 The recipe sees one data-parallel rank, whose batches the job shares out.
 
-## Limits (frameworks that shard): Results of NeMo Automodel
-
-Steps have the samples of plain Automodel, except that none is dropped to fit the number of ranks. Results differ by
-rounding and by random numbers, such as LoRA's first weights. The routers' biases are updated from the whole step, and
-their auxiliary loss counts alike in each batch. But a batch has consecutive samples here, while plain Automodel deals
-them out to its ranks in turn. So with a `local_batch_size` above 1, that loss balances the experts over other samples
-of the same step, and a message says so.
-
-Snapshots include frozen weights. A checkpoint that a failure interrupts is written again. A repeated step may be logged
-twice, and there is no progress bar.
-
-The workers need not divide `global_batch_size`, and `dp_size` follows their number. JSONL files, wandb and MLflow
-continue on the next main worker. Comet starts a new experiment.
+A batch has consecutive samples here, while plain Automodel deals them out to its ranks in turn.
 """
 
 import copy

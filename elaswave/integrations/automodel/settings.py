@@ -1,18 +1,4 @@
-"""What becomes of a config of NeMo Automodel: what is refused, and the device mesh for the present workers.
-
-## Limits (frameworks that shard): Options of NeMo Automodel
-
-Other releases, other recipes, and subclasses of the recipe, as for distillation, fall back to restarts. So do:
-
-- pipeline and context parallelism, Megatron FSDP, DDP, asynchronous tensor parallelism, and `ep_size` with `tp_size`;
-- `ep_size` with another dispatcher than `torch`, such as DeepEP, which is Automodel's default where it is installed; or
-  with a model that shards some weights by itself, as DeepSeek V4.1 does;
-- CUDA graphs, MagiAttention, and optimizers that are not of `torch.optim`;
-- models with random weights, iterable data, and Megatron's data sets;
-- `fp8.enabled`, `qat.enabled`, `quantization`, `model.backend.te_fp8`, `domain_mixture`, `embedding_row_repair`,
-  `prewarm`, `moe_metrics.enabled`, `tool_call_eval.run_on_fsdp2`, `step_scheduler.start_step` and `start_epoch`,
-  `distributed.moe.mp_policy` and `lm_head_precision`, and another `preemption_signal` than SIGTERM.
-"""
+"""What becomes of a config of NeMo Automodel: what is refused, and the device mesh for the present workers."""
 
 from collections.abc import Iterator
 from dataclasses import replace

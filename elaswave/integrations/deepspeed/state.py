@@ -1,10 +1,4 @@
-"""The sharded state of a DeepSpeed engine (ZeRO stage 1 or 2): copied after every step, here and to neighbours.
-
-## Limits (frameworks that shard): The first update of a DeepSpeed engine
-
-DeepSpeed's engine has no snapshots until its first step is committed, also after a resume. A failure during that step's
-update ends the job with an error. Start it again.
-"""
+"""The sharded state of a DeepSpeed engine (ZeRO stage 1 or 2): copied after every step, here and to neighbours."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Finds the script that the workers of a toolkit's command run, for `elaswave doctor COMMAND`.
 
-## Limits (checks): Commands that `doctor` can try
-
 A command is any executable file whose name doesn't end in `.py`, also a shell script.
 
 - If it calls torchrun, the script of its first call is tried, with the arguments, variables, working folder and files

@@ -1,16 +1,5 @@
 """Compares what a script trains under elaswave and under torchrun, and says what can't be compared (pure).
 
-## Limits (checks): What `doctor` can compare
-
-If a script shuffles or has dropout, the mean over the steps must be within a factor of 1.5 of torchrun's. A very noisy
-loss of small batches may miss that by chance. A logged number that reaches or crosses zero is not comparable if it
-misses the factor.
-
-- If the model has no seed, numbers beyond that factor are not comparable. They differ only if the two runs under
-  torchrun agree within 5 %, and the two under elaswave do, too.
-- If Lightning accumulates gradients, the losses have that factor, as torchrun logs only the last batch of a step.
-- A logged number that changes between two equal trainings, such as a time, is not comparable.
-
 Adam's updates hardly depend on the scale of the gradients, so there a wrong scale shows only in the losses.
 """
 

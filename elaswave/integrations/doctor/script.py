@@ -4,34 +4,10 @@ The runs under elaswave are forks of one process that has imported the script's 
 lacks `.py`. If the first weights or any numbers differ, torchrun runs once more, to show what the script itself leaves
 to chance. The last worker is killed after a third of the updates.
 
-## Limits (checks): How far `doctor` trains
-
-`elaswave doctor SCRIPT` makes five runs; a script that isn't elastic has only the first two:
-
-- under stock torchrun, unless the script imports `elaswave`;
-- under ElasWave, and on until the script has written a checkpoint;
-- with `--training.numerics=fast`, which shows what bitwise identical results cost;
-- with the last worker killed;
-- with the main worker killed after a checkpoint.
-
 A new main worker may run the script from its first line, while the job's own checkpoint is on the disk. To test that,
 the second run trains on until the script has written a checkpoint, and then for 12 more updates. The fifth run goes as
-far, and loses its main worker two steps after a checkpoint; `elasticity.min_workers` makes the others wait for the
-replacement. A checkpoint is any file in the format of `torch.save` or safetensors that the script writes after its
-first update, except in temporary folders and object stores. The second run stops earlier:
-
-- after 2,000 updates without a checkpoint, or when the further updates have taken a tenth of `--timeout`;
-- when the training is over, or the script has left the outermost loop around it;
-- when Python code connects to another host.
-
-Without a checkpoint, the main worker is killed within the first 12 updates. A script with at most 12 updates runs to
-its end, and an error there is a problem.
-
-The table's steps are calls of a `torch.optim.Optimizer` outside of `torch.compile`. Only the rows about kills and the
-end count the job's steps, which are more if the script itself steps its optimizer every n batches.
-
-A longer script is stopped before its end, where it may publish its model. A row that could not be compared says why,
-and doesn't change the exit status.
+far, and loses its main worker two steps after a checkpoint. A longer script is stopped before its end, where it may
+publish its model.
 """
 
 import json

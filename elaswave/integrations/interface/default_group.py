@@ -4,14 +4,8 @@ A sharded model has a second group, that of the present workers. torch stores th
 which divides a model among processes. Without such a model that code finds no group, so a script with its own DDP or
 `ZeroRedundancyOptimizer` falls back.
 
-## Limits (frameworks): The default group and its timeout
-
 The default process group exists from the import of the framework, or from the first `TrainingArguments`, until the
 script ends. `dist.destroy_process_group()` does nothing. `dist.get_rank()` returns 0 on the main worker.
-
-`ddp_timeout`, and the `timeout` of `InitProcessGroupKwargs`, of a Lightning strategy or of `new_group`, increase
-`elasticity.collective_timeout_s`, up to 18 hours. torch's default timeouts don't. For that, a script must call
-`new_group` before `train`, `fit`, `Accelerator()` or `Fabric()`.
 """
 
 import inspect

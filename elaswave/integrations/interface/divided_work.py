@@ -1,19 +1,9 @@
 """Decides whether each rank does only its own part of some work, as with `split_between_processes`.
 
-## Limits (frameworks): Work that the ranks divide
-
 Once the training has begun, the workers meet to divide work, as with `split_between_processes`. If a rank fails in its
 part, the part is done again in a batch, in an unsharded training of Accelerate, and in a step of a sharded model.
 Anywhere else a warning names the line. A gather then repeats other ranks' values with a warning, and after the training
 it raises an error.
-
-One rank may loop alone over a Trainer's evaluation loader. If a rank fails in such a loop, a step of a sharded model is
-repeated, and in any other training the replacement runs its part. Outside of a training, the result lacks that rank's
-batches.
-
-`split_between_processes` gives every worker all items while a rank has no worker. Outside of batches, it also does so
-before the first training run on several nodes. With an imported class, it does so everywhere outside of batches but in
-an unsharded training run of Accelerate.
 """
 
 from elaswave.integrations.interface import exchange

@@ -3,14 +3,8 @@
 Each function returns the values of the workers that are there, by rank; None if this process only follows the others,
 and can't know what they got. Nothing is pickled.
 
-## Limits (frameworks): Collectives outside of batches
-
-Before the first training run, up to 1,000 values of 16 MB pass through `collectives/` in the run folder. A script's own
-evaluation may exchange 256 MB for each rank there; beyond that, the script falls back. Ranks that meet with different
-kinds of collectives get an error. A replacement reads the results by the script's line. So it may leave out calls, as
-when it finds a cache that the script has filled.
-
-The journal records only the shapes of a result above 16 MB, or above 64 KB in an evaluation.
+Before the first training run, values pass through `collectives/` in the run folder. A replacement reads them by the
+script's line, so it may leave out calls, as when it finds a cache that the script has filled.
 """
 
 import json

@@ -1,16 +1,6 @@
 """Gives a new worker the seed that the first workers gave their framework, if its script has chosen another.
 
 Scripts derive seeds from the time, or from the number of their log folders.
-
-## Limits (replacements): A new worker with another seed
-
-If a new worker's script gave another seed to `seed_everything` or `TrainingArguments` than the job's, a message names
-both. That needs a run folder that the nodes share. The new worker's setup has still drawn with its own seed:
-
-- Weights and buffers are replaced by the job's.
-- If it has drawn the training data, the worker is refused, and the others go on. If they need a new main worker, the
-  job saves its last step and fails. It can be resumed with the job's seed in the script.
-- Anything else, such as fixed noise for samples, stays its own.
 """
 
 import itertools

@@ -1,7 +1,5 @@
 """Decides how a job reads a training loader that its framework doesn't divide, so that each rank has its own.
 
-## Limits (frameworks): When each rank has its own loader
-
 Each rank has its own loader:
 
 - with the Trainer, if `get_train_dataloader` returns one that it has not prepared, has changed since, or has given a
@@ -10,10 +8,6 @@ Each rank has its own loader:
   `use_distributed_sampler=False`;
 - with all three, for a stream; with a prepared one, only if it gives ranks 0 and 1 different first batches, and
   Accelerate doesn't dispatch it.
-
-Three kinds of job read the data as a single process, and divide its batches: a program that imports an elastic class or
-names the strategy, TRL's trainers that generate, and a run that an earlier release has begun. Like `job.steps` and
-`job.share`, they refuse a `DataLoader` subclass with its own `__iter__` over a map-style dataset.
 """
 
 import copy

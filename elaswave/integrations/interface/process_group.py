@@ -2,23 +2,8 @@
 
 Every collective is one gather. So it is logged, waits for replacements, and takes passes in a smaller job.
 
-## Limits (frameworks): Collectives of a framework's script
-
-Every collective of `torch.distributed` and `torch.distributed.nn` works. An asynchronous collective is complete when it
-returns. Gradients flow through `all_gather(sync_grads=True)` of Lightning and Fabric, `all_gather` and `all_reduce` of
-`torch.distributed.nn`, and the script's own autograd functions. Each rank receives the tensors of all ranks, so a
-reduction's time grows with their number.
-
-Tensors on the model's GPU travel through NCCL once it has formed, and the host waits for the result. Before and after a
-training, and for tensors on the host, values pass through host memory.
-
-In an epoch's last step, the rows of a smaller batch are repeated or cut to fit a gather's shape. In other steps,
-parts that don't fit are refused.
-
-During a training, `all_reduce` and `reduce` take a tensor of more than 2^18 elements in slices, and so does `broadcast`
-in a batch. They need about four times its memory on any number of ranks, and it must have the same size on all.
-Smaller tensors, subgroups, model-parallel batches, a job that has shrunk, a framework's evaluation, and reductions
-before or after the training need up to three times the tensor for each rank.
+Large tensors are reduced in slices, so that the memory doesn't grow with the number of ranks. An asynchronous
+collective is complete when it returns.
 
 If batches call collectives, a rank without a batch in an epoch's last step gets an early batch. The other ranks gather
 its values, but its loss counts as nothing.

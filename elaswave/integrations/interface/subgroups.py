@@ -1,13 +1,6 @@
 """The groups of only some ranks that a script has made, which keep its job from shrinking.
 
-## Limits (frameworks): Groups of some ranks
-
-Groups of only some ranks work with an unsharded model of Accelerate or Fabric, if they are made after that object.
-Every rank needs a group, and all must call a collective together, each in its own. The Trainer and Lightning refuse
-them, as any worker may compute any rank's batch. `SyncBatchNorm` works in the same jobs, and lets others fall back.
-
-`new_group` with all ranks works like the default group. An older torch, which doesn't ask the default group for further
-groups, lets any `new_group` fall back.
+The Trainer and Lightning refuse them, as any worker may compute any rank's batch.
 """
 
 from collections.abc import Sequence

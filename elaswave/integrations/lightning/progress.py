@@ -1,14 +1,4 @@
-"""The position of Lightning's Trainer, as a state that new workers get and that a repeated step begins with.
-
-## Limits (frameworks): Lightning's save hooks
-
-A new worker gets what a checkpoint contains, so the script's save hooks run for that. Averaged weights are compared
-after each epoch, unless an unedited, unsharded script has save hooks of its own. A running Trainer can't be pickled: if
-hyperparameters lead to it, as through a progress bar, a checkpoint has None there.
-
-With a sharded model, the script's `on_save_checkpoint` and its callbacks' `state_dict` also run after each step, for
-its snapshot, and a warning says so.
-"""
+"""The position of Lightning's Trainer, as a state that new workers get and that a repeated step begins with."""
 
 import math
 from collections.abc import Callable, Mapping

@@ -3,16 +3,6 @@
 That loop runs one iteration, a slot, for each batch that a rank accumulates. In a healthy job, a slot computes the
 rank's batch of its round. A slot ends where the job's step pauses; see `RoundHooks`. The last one lies within the
 optimizer's step: it computes the rest, and sums the gradients.
-
-## Limits (frameworks): Lightning's hooks around a batch
-
-A job that has shrunk shares out the batches one by one: with eight ranks and eight accumulated batches, each of seven
-workers computes at most ten. For another rank's batch, a worker runs the hooks from the transfer to
-`on_after_backward`, and for a rank's first batch of a step also those around `zero_grad`. It doesn't run
-`on_train_batch_start` and `on_train_batch_end` for that batch.
-
-Between two batches, `.grad` of an unsharded model has this worker's sum so far, and `callback_metrics` has what its
-last batch has logged. A value with `sync_dist=True` is still that of the last step.
 """
 
 import copy

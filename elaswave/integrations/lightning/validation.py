@@ -1,16 +1,4 @@
-"""The loaders of Lightning's validation and test, one for each rank, as DDP makes them.
-
-## Limits (frameworks): Lightning's validation, test and prediction
-
-A loader with the script's own `DistributedSampler` is used as it was made, also in a replacement. Its class need not
-accept a sampler.
-
-After `fit`, `Trainer.predict` divides the data as with DDP, unless that Trainer has `devices=1`.
-
-If the script names the strategy, every worker sees all batches of a validation, gets each sample once, and logs over
-all of them. The workers still divide forward passes such as `self.net(x)`. Outside of `fit`, each worker runs all of
-`test` and `validate`.
-"""
+"""The loaders of Lightning's validation and test, one for each rank, as DDP makes them."""
 
 from typing import Any
 

@@ -1,28 +1,8 @@
 """One rank's validation or test of Lightning, which a worker can run for any rank, and more than once.
 
-## Limits (replacements): Lightning's validation without a rank
-
-If a rank fails in a validation, all begin it again with the replacement. While a rank has no worker, its validation is
-run:
-
-- in `fit`, and with FSDP also after it, by a survivor after its own;
-- after `fit`, by every survivor, together with those of all other ranks;
-- before the first `fit`, by its replacement, for which the others wait. On several nodes every worker runs those of all
-  ranks, also without a failure, and a message says so.
-
-With collectives, that takes several passes. Between two passes, the module, the script's callbacks and its global
-variables are restored; the job ends if a changed tensor is too large for that. What earlier passes print or write comes
-from guesses. Logged rows and `trainer.save_checkpoint` wait for the last pass. If a missing rank's loader has no
-`DistributedSampler`, that rank gets the survivor's loader, and a message says so. `on_validation_start` and
-`on_validation_end` run once on each worker.
-
-Each pass runs from `on_validation_epoch_start` to `on_validation_epoch_end`. So:
-
-- A script must swap averaged weights in and out both within a pass, or both around it. Otherwise the job ends with an
-  error.
-- A collective in `on_validation_start` or `on_validation_end` lacks the missing rank.
-- The missing rank begins with the survivor's variables.
-- Tensors beyond 256 MB in the module and its callbacks, or 16 MB elsewhere, are too large to be restored.
+With collectives, a missing rank's validation takes several passes, each from `on_validation_epoch_start` to
+`on_validation_epoch_end`. Between two passes, the module, the script's callbacks and its global variables are restored.
+Logged rows and `trainer.save_checkpoint` wait for the last pass.
 """
 
 import copy

@@ -5,19 +5,6 @@ lines again. A healthy job writes no checkpoint for that.
 
 It keeps the script's variables as the training has left them. If a framework then loads other weights, as for
 `ckpt_path="best"`, two workers also keep the trained ones in host memory.
-
-## Limits (replacements): Restarts after the training
-
-After a restart from the last step, Lightning's hooks at the last epoch's end, or a scheduler's step after the last
-loop, may count twice. Work under `is_last_process` is never repeated after the training. The job can't restart:
-
-- if no replacement is coming, or the training has stopped early before a step's batches;
-- if the weights have changed since, as by `load_best_model_at_end`, or the script has dropped its trainer;
-- after any but the script's first training run, unless `checkpoint.every_steps` is set.
-
-A collective then lacks the failed rank, and the job saves and ends with an error. The survivors compute that rank's
-share of the Trainer's or Lightning's evaluation. If a rank has failed before a framework's `predict`, the survivors
-divide all data among themselves, and say so. A failure within Lightning's `predict` ends the job.
 """
 
 from collections.abc import Callable

@@ -1,14 +1,7 @@
 """Keeps a job from making up the value of a missing rank in a collective outside of batches.
 
-## Limits (replacements): Values that stand in for a missing rank's
-
-Until the script's first collective outside of batches, as in the first epoch, a job may shrink. It then saves and ends
-at that call. Its weights are right, but each rank's own sums lack batches. So that call is also refused when all ranks
-are back, or after a resume. The message names the last step from which a resume is exact, and the printed command
-has the following setting.
-
-With `elasticity.rank_stand_ins`, the job goes on, and a message names the collective. Between two batches of a step,
-the worker's own value stands in for every other rank's. Elsewhere, a missing rank gets the value of a surviving one.
+Until the script's first such collective, a job may shrink. Its weights are then right, but each rank's own sums lack
+batches. So that call is also refused when all ranks are back, or after a resume.
 """
 
 from collections.abc import Collection

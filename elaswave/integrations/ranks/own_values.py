@@ -1,40 +1,8 @@
 """A rank's own variables: captured a few times in each step, so that its replacement can go on with them.
 
-## Limits (replacements): Variables that a replacement doesn't get
-
-A rank's replacement gets its numbers, strings, tensors and arrays, also within lists, dicts and objects. A library's
-plain object, such as a meter, counts like one of the script's own. So do the local variables of an installed toolkit
-that runs the loop, and the attributes of its trainer object.
-
-A replacement names a library's object that was not copied if its attributes have changed; a change within its state in
-C is not seen.
-
-Most variables are compared whole, also all layers of the script's own modules. A replacement names those that are too
-large for that in one message; within a library's object, only if that has changed on a survivor. Writes through
-`tensor.data` to a large tensor, or to a part of an object, may be found late. The message names such a tensor only if a
-survivor has also changed it, and no earlier change was found.
-
-These values are not copied:
-
-- A large value that lasts, such as averaged weights. The replacement gets the survivors' value, so the job refuses one
-  that differs between the ranks when it first changes.
-- A large value of one step, such as the logits. If the worker failed after the backward pass, the replacement gets a
-  placeholder, which is logged.
-- A library's object with an iterator, a lock, state in C, over 256 inner objects, or a dict of over 8,192 keys, and the
-  local variables of the frameworks and of a library's generators. The replacement keeps the result of its replay, and
-  gets what all survivors have in common.
-- Loggers, progress bars, data sources, the frameworks' own objects, and a library's object with a file or a thread. The
-  replacement keeps the result of its replay.
-
-If a rank fails with all its neighbours, its replacement gets the variables that all ranks have in common. This is
-logged.
-
-In the following containers, a change in the middle may be found late, or never. Reading and appending are safe, and a
-checkpoint compares all entries.
-
-- a list of more than 65,536 entries; a dict, deque or set of more than 1,024;
-- a container of more than 8 tensors, arrays or objects, if it is a changed list or has more than 64 entries;
-- a numpy array above 256 KB, or one of more than 8 in a container.
+A library's plain object, such as a meter, counts like one of the script's own. So do the local variables of an
+installed toolkit that runs the loop. For what isn't copied, the replacement keeps the result of its replay, and gets
+what all survivors have in common.
 """
 
 from collections.abc import Callable, Collection

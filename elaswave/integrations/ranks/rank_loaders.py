@@ -3,18 +3,6 @@
 A worker reads only the loaders of the ranks whose batches it computes. When it takes over a rank, it makes that rank's
 loader, and brings it to the present batch.
 
-## Limits (frameworks): Rules for a rank's own loader
-
-A script falls back at its start in these cases:
-
-- It has stored its rank earlier, so that the workers make different loaders for rank 0.
-- A loader begins with another batch each time that it is made, although the global generators are seeded.
-- The function that makes the loader, or the loader, calls a collective other than a barrier.
-
-If the loaders have no length, unequal numbers of batches show only at the epoch's end. If only `max_steps` ends the
-training, each rank then starts over by itself, as under torchrun; but all steps stay whole, and no further epoch ends.
-Otherwise the job saves and ends. Samples that the script's own sampler repeats to fill an epoch count.
-
 The framework calls the loader's `set_epoch`, or that of its `sampler`. A loader that a survivor makes lacks what hooks
 have changed in the first one, and a count of its own iterations. If that shows in the epoch's first batch, the job
 saves and ends. If the loader carries a state from epoch to epoch, as that of uni2ts does, a replacement reads the

@@ -6,17 +6,6 @@ Where the script can't be set back to that point, all workers restart from it.
 
 The variables of the safe point count together with the step's snapshot. A library's plain objects are restored like the
 script's own, and a message names one that can't be.
-
-## Limits (replacements): Restarts of a framework's sharded model
-
-A restart loses no step and changes no bit. These failures need one:
-
-- In a step of a loop that can't shrink, such as `range` with `next`; in a step that has advanced another iterator; or
-  in one after which the script leaves its loop. If no replacement comes, the job ends with the command that resumes.
-- Between two loops or after the last, if a collective follows. If no replacement comes, the job saves and ends.
-
-If no collective follows, the survivors wait before their next step. The replacement then gets their values of the
-variables that have changed since the loop, and a message names those that have differed between the ranks.
 """
 
 from collections.abc import Collection, Sequence

@@ -3,26 +3,8 @@
 The survivors may have clipped and dropped the gradients by then, and updated the weights. Large copies cost memory, so
 they are made only where the script has shown a need.
 
-## Limits (replacements): Gradients and weights in the interrupted step
-
-A replacement that repeats the lines after `backward` needs a copy of that step's gradients and weights. With a prepared
-loader, large copies are made once a rank has computed a value of its own between `backward` and the update. The loops
-of the Trainer and Lightning make only small copies, and only for a script with a hook before the update. Sparse
-gradients are not copied. Without a copy, the replacement has this in that one step:
-
-- The norm from a framework's call that clips the gradients: the true one, which the survivors have logged,
-  unless only the failed rank makes that call.
-- A variable that is the same on all ranks, computed before `optimizer.step()`: the survivors' value, from the update
-  on. If it joins at a collective before that, a message names the variable, as its operand may be wrong.
-- Such a variable after `optimizer.step()`: another value, which a message names.
-- A value that differs between the ranks, or that no variable holds: another value.
-
-A single survivor can't show what is the same on all ranks. The replacement then takes only values that were never found
-to differ, and a message names them. For that, the ranks compare their variables at updates 1, 2, 4 and so on, and as
-often at each collective after `backward`. These comparisons synchronize a GPU.
-
-A small copy has up to 16 MB. A large copy has up to 2 GB on a CPU, or a quarter of the GPU memory that the training has
-never needed.
+Without a copy, the replacement takes the survivors' value of a variable that is the same on all ranks. To know which
+are, the ranks compare their variables at updates 1, 2, 4 and so on.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,23 +1,4 @@
-"""Accelerate's `ParallelismConfig` with tensor or context parallelism: its mesh, and what scripts see of both.
-
-## Limits (frameworks that shard): Options of tensor and context parallelism
-
-The ranks of a group get the same batches. Losses, counts of tokens, collectives and evaluations are those of torchrun,
-so `compute_metrics` gets each row once from every rank of a group. The mesh always has the dimension `dp_shard`. Where
-a worker gets all batches of an evaluation, `maybe_context_parallel` leaves their sequences whole.
-
-Context parallelism was tested on CPUs only, with torch's ring around the CPU's kernel of attention.
-
-`torch_device_mesh` and `maybe_context_parallel` work as usual. The script falls back with:
-
-- DeepSpeed's sequence parallelism, `pp_size` or `ep_size`;
-- tensor parallelism together with context parallelism, an FSDP or DeepSpeed plugin, adapters, quantized weights, or the
-  `tp_plan` styles `packed_*`, `unit_*` and `moe_tp_experts`;
-- a second model, a trainer that generates, or `predict_with_generate`;
-- an evaluation before `train()`, in place of which `eval_on_start` works;
-- an iterable dataset, unless `dispatch_batches` is false;
-- fp16, `bf16_full_eval`, or collectives with gradients.
-"""
+"""Accelerate's `ParallelismConfig` with tensor or context parallelism: its mesh, and what scripts see of both."""
 
 from typing import Any
 

@@ -3,19 +3,8 @@
 Stage 0 replicates everything. Stages 1 and 2 shard master weights, gradients and optimizer state, and keep the whole
 weights in a plain module, whose forward pass needs no other worker. Stage 3 also shards the weights, by FSDP2.
 
-## Limits (frameworks that shard): ZeRO stages 1 and 2
-
-Batch sizes, clipping, and the `params` of optimizer and scheduler must agree with a Trainer's arguments, as
-transformers demands. With stages 1 and 2:
-
-- Gradients are reduced in buckets during the backward pass. Weights are gathered after the optimizer's step.
-- What all workers change in the weights between batches is kept. DeepSpeed overwrites that in its next step.
-- With bf16 and AdamW, each device holds 2 bytes per parameter, and one bucket. Another 20 bytes per parameter are
-  divided among the devices, where DeepSpeed divides 16.
-- Frozen weights take only the 2 bytes if they are loaded in bfloat16. In float32, another 4 bytes are divided.
-- The Trainer frees master weights and optimizer state when `train()` returns.
-
-`"auto"` values are filled in as usual. Schedule-free optimizers are not elastic below stage 3.
+With stages 1 and 2, gradients are reduced in buckets during the backward pass, and weights are gathered after the
+optimizer's step. With bf16 and AdamW, the devices divide 20 bytes per parameter, where DeepSpeed divides 16.
 """
 
 from collections.abc import Mapping

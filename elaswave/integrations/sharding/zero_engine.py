@@ -1,17 +1,4 @@
-"""What scripts ask of DeepSpeed's engine, and of their framework about it. The frameworks themselves see none.
-
-## Limits (frameworks that shard): What a script sees of DeepSpeed's engine
-
-`distributed_type`, `state.deepspeed_plugin`, `is_deepspeed_enabled` and `is_deepspeed_zero3_enabled()` answer the
-script's own code as with DeepSpeed. The last two do so from `train()` on, and with a Trainer all four do.
-
-Libraries see no DeepSpeed, and `args.deepspeed` is None.
-
-`trainer.deepspeed` and a prepared model offer `save_16bit_model`, `_zero3_consolidated_16bit_state_dict`,
-`zero_optimization_stage`, `get_global_grad_norm` and `empty_partition_cache`. Other methods, such as `save_checkpoint`,
-are not elastic. `accelerator.backward` in the script's `training_step` divides by the accumulation steps, unless
-`scale_wrt_gas=False`.
-"""
+"""What scripts ask of DeepSpeed's engine, and of their framework about it. The frameworks themselves see none."""
 
 import weakref
 from collections.abc import Callable

@@ -1,13 +1,4 @@
-"""`GatheredParameters` and `deepspeed.comm` in a script that has asked its framework for ZeRO.
-
-## Limits (frameworks that shard): `GatheredParameters` and `deepspeed.comm`
-
-With stage 3, all workers enter `GatheredParameters`. With `modifier_rank=0`, all keep the main worker's changes;
-without one, changes are dropped. It is not elastic with another `modifier_rank`, with a backward pass through it, or
-between `prepare` and the first step. The functions of `deepspeed.comm` are those of `torch.distributed`.
-
-`deepspeed.comm` offers rank, size, `barrier`, `broadcast`, `all_reduce` and `all_gather`.
-"""
+"""`GatheredParameters` and `deepspeed.comm` in a script that has asked its framework for ZeRO."""
 
 import sys
 from collections.abc import Iterable, Iterator

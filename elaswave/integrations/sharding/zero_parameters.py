@@ -3,14 +3,7 @@
 DeepSpeed's own functions run; they find here the attributes that its engine would have set. These belong to the classes
 of parameters, so copies and pickles don't get them.
 
-## Limits (frameworks that shard): DeepSpeed's functions for parameters
-
-Until `train()` or `prepare`, the model is unsharded. `torch.save` of a partitioned weight writes an empty tensor, as
-with DeepSpeed, and warns.
-
-With stage 3, `ds_id`, `ds_shape`, `ds_numel`, `ds_status` and `ds_tensor` exist from then on. All workers must call
-`safe_get_full_*` and `safe_set_full_*`; gradients exist after the step's last batch. `safe_get_local_*` and
-`safe_set_local_*` use this worker's flattened local shard, whose size changes with the number of workers.
+`safe_get_local_*` and `safe_set_local_*` use this worker's flattened shard, whose size changes with the workers.
 """
 
 import weakref

@@ -3,16 +3,8 @@
 Their number is fixed for a run, whatever its workers. Batch `n` comes from loader `n % loaders`, and a worker opens
 only the loaders of its batches. So the samples and the checkpoints are those of torchtitan with as many ranks.
 
-## Limits (frameworks that shard): Data of torchtitan
-
-The loaders' states are shared every 8 steps, so after a failure another worker continues reading. A loader with a very
-large state gets a warning, and reads more data again. At the end of finite data, torchtitan's loader may drop the rest
-of its last document when it resumes. With `validator.steps = -1`, a validation takes all batches of each loader.
-
-A worker sends 256 KiB of these states in a step, so a large state takes several steps.
-
-A loader's compressed state may take 24 MiB divided by the number of loaders, and at least 256 KiB. A loader with a
-larger state reads again from its last shared state. A validation takes `validator.steps` batches from each loader.
+The loaders' states are shared every 8 steps, in pieces of 256 KiB, so that another worker can read on after a failure.
+A loader whose state is too large for that reads again from its last shared one.
 """
 
 import base64

@@ -1,23 +1,4 @@
-"""What becomes of a torchtitan config: what is refused, and what is replaced.
-
-## Limits (frameworks that shard): Options of torchtitan
-
-Other releases, and torchtitan's further trainers, as for Flux, fall back to restarts. So do:
-
-- pipeline parallelism;
-- expert parallelism with another dispatcher than the all-to-all one, such as DeepEP's, whose kernels can't be aborted;
-- context parallelism with `ScaledDotProductAttention`, whose ring runs only on GPUs; that of flex attention is elastic;
-- tensor parallelism with `compile.enable_async_tensor_parallel` or `dist_gemm`, which need symmetric memory;
-- quantized models (float8, MXFP8, NVFP4), `DistMuon`, and a `comm.mode` other than the default;
-- subclasses that replace the trainer's loop, the validation, the saving of checkpoints or a loader's `state_dict`.
-
-Without a global batch size, the workers at the start decide it. The workers need not divide a step evenly, but some
-then idle. With more shards than experts, some workers hold no expert, and the all-gather is padded.
-
-ElasWave sets `parallelism.spmd_backend` to `partial_dtensor`, and fixes a missing `debug.seed`. It turns off CUDA
-graphs, `enable_fsdp_symm_mem` and `checkpoint.async_mode`. Unless numerics are `fast`, it also turns off the autotuning
-of flex attention. `--compile.enable` works.
-"""
+"""What becomes of a torchtitan config: what is refused, and what is replaced."""
 
 import copy
 from collections.abc import Iterator

@@ -1,16 +1,4 @@
-"""Lets a Trainer say that FSDP is on, except to the code whose work the sharded engine has taken over.
-
-## Limits (frameworks that shard): Flags that say that FSDP is off
-
-The flags are `args.fsdp`, `is_fsdp_enabled`, `is_fsdp2`, `distributed_type` and `state.fsdp_plugin`.
-
-All flags but `args.fsdp` say that FSDP is off in these cases, and a message says so in the first three:
-
-- with FSDP1, whose functions don't apply to the model;
-- until `train()` in a subclass with its own constructor, which might shard models itself, as TRL's do with a reference;
-- in TRL's trainers that generate, which have the full weights while they generate and send them;
-- in the private methods that save or load, such as `_save`, where the main worker has the full weights.
-"""
+"""Lets a Trainer say that FSDP is on, except to the code whose work the sharded engine has taken over."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,18 +1,4 @@
-"""Prepares a Trainer's loaders: the script holds that of its rank, and the job reads the batches of all ranks.
-
-## Limits (frameworks): Your own loop over a Trainer's loaders
-
-For the script's own loop, `get_eval_dataloader()`, `get_test_dataloader()` and a callback's `eval_dataloader` give each
-rank its batches of a map-style dataset. So does a loader that the script gives to `trainer.accelerator.prepare` before
-the first training run. Every worker gets all batches, and sees a single process:
-
-- with a warning, in a job that has shrunk, within a batch, and before the first training run on several nodes;
-- without a message, from a prepared stream, or from a loader that the script has prepared itself later, on several
-  nodes, or with more or fewer workers than ranks;
-- without a message, from any prepared loader with an imported class or model-parallel groups.
-
-The loader's `len()` counts all batches in the last two cases.
-"""
+"""Prepares a Trainer's loaders: the script holds that of its rank, and the job reads the batches of all ranks."""
 
 import copy
 import operator

@@ -4,19 +4,8 @@ A checkpoint has the Trainer's own files, but in place of `optimizer.pt` a folde
 of the model and the optimizer. Unsharded weights are gathered one at a time, and wait in temporary files for
 `save_pretrained`.
 
-## Limits (frameworks that shard): A Trainer's sharded checkpoints
-
 Shards are written in the background, unless a callback uses the checkpoint at once. If a worker fails meanwhile, the
-next step is saved instead, without a call of `on_save`. Until then, a resume takes the previous checkpoint, and warns.
-The folder leaves out frozen weights, so a resume with other frozen weights raises an error.
-
-`save_model` sends each shard to the main worker, which collects one tensor at a time in `TMPDIR`. For ZeRO with bf16 it
-writes bfloat16.
-
-A checkpoint always contains the full weights of adapters. It lacks those of other models if it was written at SIGTERM.
-It also lacks them with `SHARDED_STATE_DICT`, or with ZeRO-3 without `gather_16bit_weights_on_model_save`, unless
-`load_best_model_at_end` or `push_to_hub` needs them. `save_total_limit` deletes an old checkpoint only when the new one
-is complete.
+next step is saved instead.
 """
 
 import json

@@ -1,15 +1,6 @@
 """A Trainer's models on the sharded engine.
 
-## Limits (frameworks that shard): A Trainer's further models and tensors
-
-Reference models and teachers are sharded too, if they are attributes of the Trainer. 4-bit weights are sharded, unless
-bf16 would convert their `bnb_4bit_quant_storage`. An average of a worker's local shards would not survive resharding,
-so it is refused after step 2. Tensors that callbacks hold reach new workers, and up to 16 MB of them are restored when
-a step is repeated. They are in no checkpoint, and a warning names them.
-
-A second training of the script is sharded over the workers that are left, and a failure before its first snapshot
-restarts all workers. Several trainings with FSDP or ZeRO-3 share one job, which keeps their models until the script
-ends.
+Several trainings with FSDP or ZeRO-3 share one job, which keeps their models until the script ends.
 """
 
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Each worker asks for its own batches. Between two optimizer steps all workers have the same weights, so any of them can
 bring a server up to date. Nobody is told that a server comes or goes: each worker finds that out.
 
-## Limits (frameworks): Failures of generation servers
-
 The servers are divided among the workers; if there are more servers than workers, several share a batch. The main
 worker sends the weights before a step or an evaluation generates, to one server after another. If a server restarts
 within a step, the worker that needs it sends them. After a failure:

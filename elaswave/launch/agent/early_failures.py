@@ -4,28 +4,12 @@ Those steps are the job's probation, in which a failure may be elaswave's. A wor
 step tells its agent. For the agents of other nodes, it also removes a file that marks the probation: that works on a
 full disk, too.
 
-## Limits (scripts that restart): Failures in the first steps
-
-An unedited script that fails in its first two steps, its *probation*, runs once more as under torchrun. On GPUs the
-probation lasts until NCCL has carried two steps.
-
 A failure is an error, a crash, a hang or any exit status but 0. The second run has new interpreters, the frameworks'
 own classes, and none of ElasWave's settings for deterministic kernels. Only `PYTHONHASHSEED`, the check after a restart
 and the atomic `torch.save` stay. If the same error comes again, its traceback is shown only once.
 
 The longer probation on GPUs is for errors, crashes and hangs. It also ends when NCCL has failed, at step 100, or at a
 checkpoint by `checkpoint.every_steps`.
-
-A run that resumes a checkpoint of ElasWave has no probation, and never falls back. An error or a refusal ends it, and
-it saves if it has committed a step since. That also holds before the checkpoint is read, and if the named one is
-missing or can't be used. With `auto`, any checkpoint in `checkpoint.folder`, or else in an earlier run of the same
-name, counts until the training begins: only then can the job tell that it is of another training. A checkpoint that the
-script loads itself doesn't count, as it loads that again after a fallback.
-
-On several nodes, those that have begun the job fall back together, and a node that has joined later ends. If too few
-nodes fall back, they wait for `elasticity.wait_for_workers_s`, and then end.
-
-The second run decides the job's exit status.
 """
 
 import signal

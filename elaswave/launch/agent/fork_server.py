@@ -7,16 +7,9 @@ If the agent's own environment is that of the workers, the fork server is a fork
 Otherwise, for example with a plain torchrun, it is a new process. It outlives an agent that was killed for a moment, to
 end what the workers have started: they die with the agent, but their own processes don't.
 
-## Limits (launching): Workers that are not forked
-
 The fork server refuses to fork where a new interpreter would import something else: if the script or the worker's
 environment sets a variable that is read during the imports, or if an import has started a thread or used an
 accelerator. Then the agent starts the worker itself.
-
-A forked worker sees the same arguments, environment, folder and random numbers as a new process. A worker also gets its
-own interpreter if the script's name doesn't end in `.py`, with torchrun's `--no-python`, or with
-`ELASWAVE_FORK_SERVER=0`. A framework may read its rank on import. Then each worker imports it, and the packages that
-require it.
 """
 
 import atexit

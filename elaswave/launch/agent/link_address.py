@@ -1,28 +1,7 @@
 """The address at which a node's workers listen, and which they announce to all others.
 
-## Limits (launching): The address of a node's workers
-
-The workers use the first of these addresses that their host has:
-
-- `elasticity.bind`.
-- The address of the interface that `NCCL_SOCKET_IFNAME` names, or else `GLOO_SOCKET_IFNAME`.
-- torchrun's `--local-addr`.
-- The address towards the endpoint, or else that of the default route.
-- The address of an interface, as NCCL chooses it: `ib*` first, `docker*` last.
-
-The variables name interfaces as follows:
-
-- `NCCL_SOCKET_IFNAME=ib,eth` names the interfaces whose names begin with `ib` or `eth`.
-- `NCCL_SOCKET_IFNAME==eth1` names `eth1`, and not `eth10`.
-- `NCCL_SOCKET_IFNAME=^lo,docker` and `^=eth1` name all others.
-- `GLOO_SOCKET_IFNAME=eth0,eth1` names exactly these.
-
-With a torch that lacks NCCL, gloo's variable comes first. If several interfaces match, the node takes the one that
-leads to the endpoint, or else the first. If it has to choose among several without a variable, it logs which.
-
-A variable that names no usable interface gets a warning. The variables, `--local-addr` and the routes pass over
-loopback, and a job refuses a worker that would announce loopback to another host. A job of one node, or with a loopback
-endpoint, ignores both variables.
+`NCCL_SOCKET_IFNAME` and `GLOO_SOCKET_IFNAME` are read by the rules of their libraries. If several interfaces match, the
+node takes the one that leads to the endpoint, or else the first.
 """
 
 import ipaddress

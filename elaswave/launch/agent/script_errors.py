@@ -3,12 +3,6 @@
 A worker that fails is replaced, and the others compute its batches. Nobody repeats what it does after the last step,
 such as saving the model. A task of the main worker in which the next one fails, too, is left undone. And a job of which
 only one worker can start is not the job that was asked for.
-
-## Limits (launching): Errors of the main worker
-
-The job fails if the main worker is killed or stopped when the others have ended, as while it saves under a stored
-`rank == 0`. If two main workers in a row raise the same exception after the same step, the job goes on without that
-task, and ends with status 1. Across nodes, that needs a shared run folder.
 """
 
 import zlib

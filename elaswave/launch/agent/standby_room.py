@@ -1,15 +1,7 @@
 """Whether a node's memory has room for a standby (pure).
 
-## Limits (GPUs and memory): Memory for a standby
-
 A standby is expected to grow as large as the largest worker, and must leave a reserve in the machine and in each
 control group. Before the workers have trained, nobody knows their size: until then the reserve is large.
-
-Before the workers' second step, the reserve is a quarter of each limit, at least 2 GiB, and a standby without room
-waits until that step. Later the reserve is 5 % of each limit, at least 192 MiB, and the agent logs that no standby
-fits. Cached files count as free, and swap doesn't.
-
-If the reserve runs out later, the agent ends the standby, and that node starts no other.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Replaces a user's file only when its new content is complete, and otherwise behaves like writing to it.
 
-## Limits (scripts that restart): Files that `torch.save` replaces
-
 The content is written in a hidden folder beside the file, and renamed. Where the file's inode must stay, as for hard
 links, the complete new file holds the name while its content is copied into that inode.
 

@@ -3,21 +3,8 @@
 A framework's worker sees only that GPU. A framework's standby sees none until it has a rank, so whatever its script
 does, it gets no context beside a worker's. `gpu_gate` lets it run up to its first use of the GPU all the same.
 
-## Limits (GPUs and memory): The GPUs of replacements and standbys
-
-A replacement takes the GPU of the failed worker, also if that has another index by now, and waits until the old process
-has exited. If that can't be killed, the GPU stays unused. In a framework's `from_pretrained`, a `device_map` that names
-one GPU means the worker's own, and `"auto"` takes no other. Parameters on another worker's GPU are refused.
-
-Where a standby waits:
-
-- A framework's script: at its first use of the GPU, mostly when the model moves there. It has done its
-  imports, and holds its data and model in host memory.
-- These frameworks on GPUs of several kinds, or not of NVIDIA: at the import of the framework.
-- A script's own loop: in `job.device`, or in `elaswave.join` with a sharded model.
-
-If a library starts the driver past torch, that standby can never get a GPU. A new process then takes the rank, the job
-logs that, and later standbys wait at the import.
+If a library starts the driver past torch, that standby can never get a GPU. A new process then takes the rank, and
+later standbys wait at the framework's import.
 """
 
 import os

@@ -4,13 +4,6 @@ Arguments behind a script's name are the script's, which may have options with t
 them in any way. So only a script that has never looked at its arguments is known to ignore them.
 
 To notice that, `sys.argv` is a subclass of `list`.
-
-## Limits (launching): Settings without effect
-
-A setting behind the script's name has no effect if the script never reads its arguments. Nor has it if the script
-decides the matter without `ew.load_config`, as its own loop does with `training.steps` or `optimizer.lr`. The job warns
-if a script that reads its arguments doesn't pass on `--checkpoint.resume`, `--checkpoint.every_steps`,
-`--training.numerics` or a setting of `elasticity`.
 """
 
 import os

@@ -9,18 +9,9 @@ A spare or a new worker repeats what the other workers have done before: their `
 
 Imports no torch, as a script may set variables before it does so.
 
-## Limits (replacements): What the write sandbox covers
-
 A sandboxed process removes and renames nothing. It writes to temporary stand-ins, which it can read back but not list.
 Some writes are real: those to the run folder, to the process's temporary files, and to the caches of Triton, Inductor,
 torch's extensions, CUDA and the Hub. Before the training, missing files such as downloads are really written, too.
-
-The sandbox doesn't cover:
-
-- the network, so an upload or a write through fsspec is repeated;
-- programs that bypass libc or clear `LD_PRELOAD`: Go programs, static binaries, safetensors in a child program;
-- a file above 256 MB that is opened with `r+`;
-- a file that a child program, such as `tee`, opened before the worker joined: its writes stay in the temporary file.
 """
 
 from elaswave.launch.worker import sandbox_hooks

@@ -8,39 +8,13 @@ From then on it needs those files, as scripts load what the main worker has save
 A script may also name its output folder by those that exist. So a new worker misses a folder that a setup has made as
 the first workers in its role have, until it comes to make that itself. See `base/kernels/file_history.c`.
 
-## Limits (replacements): Files that a new worker's setup finds
-
-A script's *setup* is its code before a training. In a standby, a replacement, or a worker that the job restarts from
-its own checkpoint, it finds:
-
-- the real file, if it was written before the training or by another program, or is one of the job's own checkpoints;
-- nothing, if the training has created it or renamed it into place; also in listings and for `get_last_checkpoint`;
-- the earlier file, if the setup has read it, and it was overwritten or removed since;
-- of a folder that the setup has made, such as `out/run-0`, nothing where the first workers have missed it, until it
-  makes that folder or writes into it;
-- the real folder, if a setup has opened, listed or looked up a file in it, so that nothing is prepared twice. Listings
-  miss it as above once the training has created something in it. It then also seems empty, if the first workers have
-  missed it and never listed it: scripts refuse an output folder that holds files.
-
-A new main worker gets the answers that the main worker got. Any other finds a folder that one of the other workers has
-found. Lookups, such as `exists`, and listings, such as `glob`, count separately.
+A new main worker gets the answers that the main worker got. A replacement for an ordinary worker sees a folder if any
+worker except the main one saw it. If `out/run-0` didn't exist when the job began, a replacement sees it only after
+creating it or writing into it.
 
 The run folder keeps the checkpoint that the script has resumed from until the job ends. If the script removes that or
 renames another file over it, a hard link keeps it. If the script overwrites or moves it, or the run folder is on
 another file system, it is copied once. A step that writes no file costs nothing.
-
-Of what the setup itself creates, only folders without data are hidden. So a script that counts its own files, or
-folders that it renames into place, gets another number in a new worker. So may a child program, and a standby that
-looks before the first workers have begun to train. A folder that the setup has only filled, without a look at its
-files, is filled again in the sandbox.
-
-On other nodes, the history needs a shared run folder. A setup finds the real files instead:
-
-- if the earlier checkpoint can't be kept, which is logged. Keeping it needs three times its size in free space, and a
-  worker copies at most 16 GB;
-- after two new workers in a row have failed in their setup, which is logged;
-- on remote storage, and beyond 10,000 new files in one folder;
-- if a child program wrote them, if they are open since the setup, or if they are updated with `r+`.
 """
 
 import ctypes

@@ -1,12 +1,4 @@
-"""The batches that a DataLoader makes of a stream of `datasets`, from a reader that can be resumed within a pass.
-
-## Limits (frameworks): Plain streams of `datasets`
-
-A new worker reads on from about 8 steps back, or from 8 batches of each loader process if that is more.
-
-That holds for an undivided stream with `map`, `filter` and columns, but without `shuffle`. If a batched `map` draws
-random numbers, a new worker reads from the start of the pass.
-"""
+"""The batches that a DataLoader makes of a stream of `datasets`, from a reader that can be resumed within a pass."""
 
 import itertools
 import sys

@@ -1,19 +1,7 @@
 """The order of an epoch: the sample indices of its batches, the same on every worker.
 
-## Limits (your own loop): Samplers
-
-An epoch is listed whole when it begins, so what the script changes in its sampler counts from the next one on. The
-epoch of a sampler without end, or with billions of samples, is read piece by piece.
-
-`shuffle=True` and a framework's seedable sampler take 4 bytes per sample. Other samplers take 8, are stored in
-checkpoints, and are read once more when a worker joins. A sampler counts as endless if it has over 16 million samples,
-and over twice as many as its dataset. Without a length, half a million are enough.
-
-The sampler of a loader that a framework divides finds no process group, so that it can't divide the data a second time.
-One that asks `dist.is_initialized()` gets a warning.
-
-Changes to the dataset also apply from the next epoch, even with `persistent_workers`. An endless sampler must not
-change within its epoch. Epochs may differ in length, and a run may resume with another `batches_per_step`.
+An epoch is listed whole when it begins, unless its sampler has no end or billions of samples. The sampler of a loader
+that a framework divides finds no process group, so that it can't divide the data a second time.
 """
 
 import itertools

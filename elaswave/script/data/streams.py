@@ -1,16 +1,4 @@
-"""Batches of iterable data by number: what `sharded_stream` and `whole_stream` have in common.
-
-## Limits (your own loop): What a worker reads of a stream
-
-What a worker reads depends on the data:
-
-- Of a sharded stream of `datasets`, with `map`, `filter` and column operations, a worker reads only the shards of its
-  batches. A new worker or a resumed run starts about 8 steps back.
-- Of data with `state_dict()` in a `StatefulDataLoader`, a worker reads everything. A new worker or a resumed run starts
-  about 8 steps back.
-- Of other iterable data, a worker reads everything, and a new worker or a resumed run reads from the start. That
-  includes a stream of `datasets` with `shuffle`, `skip`, `take` or several sources.
-"""
+"""Batches of iterable data by number: what `sharded_stream` and `whole_stream` have in common."""
 
 import sys
 from collections.abc import Callable

@@ -5,18 +5,6 @@ gets a skip that has these values, and adjacent skips merge. So a replay runs th
 and the few steps in which the script has made objects or hooks.
 
 An inspection covers all that the script can reach. The structure is its objects, aliases, functions and hooks.
-
-## Limits (replacements): Steps that a replay can't skip
-
-Healthy workers scan the script's variables between steps, in *inspections*. A replay skips the steps that these allow:
-
-- Steps that change only values are skipped: numbers, strings, tensors, arrays, random generators, lists and dicts of
-  these, the count of `enumerate` or tqdm, a `range` around `next`. What only the main worker changes doesn't count.
-- If a step makes or changes an object once, the steps between the two inspections around it are replayed: a hook, a
-  scheduler, a copy of the model, a patched class, `os.environ`.
-- If steps change an object all the time, all are replayed: an iterator, `zip` around the steps, a growing list of
-  objects or named tuples, a queue, a pandas table. `job.keep` doesn't help while the script holds an iterator.
-- So they are if the script holds an opaque object, such as an SQLite connection.
 """
 
 from collections import Counter

@@ -3,23 +3,8 @@
 All workers refuse it at the same place, so the job can save its last step. `elasticity.may_lose` names the variables
 that the training doesn't need.
 
-## Limits (replacements): Variables that a failure would lose
-
-The job ends, and names the variable, as soon as one of these is seen:
-
-- A value that only the main worker changes is too large to be passed on. A variable that the script has first set in
-  its loop doesn't count, unless it is changed in place: the next main worker doesn't have it until it sets it.
-- A lasting value differs between the ranks of a framework's script, and is too large to be copied in every step.
-- A sharded model's step or a pipeline's body, which a failure repeats, changes more than 16 MB of tensors in place.
-- A buffer keeps changing without a rule while a rank has several batches in a step, or with `broadcast_buffers=False`.
-- A pipeline's script advances an iterator, changes a library's object that can't be copied, or keeps an object that it
-  has made in its loop. Files, loggers, progress bars, trackers, times and the objects of a single step don't count.
-
 What a data set holds counts as its cache. An unedited script falls back instead. If that is too late, it gets a
 warning and goes on, as torchrun would finish it.
-
-Some losses show only after a failure or a resume. The job then saves and ends before its next step, and names the
-variable. That checkpoint lacks the value, too; earlier ones stay.
 """
 
 import re

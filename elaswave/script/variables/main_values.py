@@ -3,16 +3,7 @@
 Between two steps, the main worker tells the others what it has changed since the script asked who it is, and all that
 it has changed in callbacks. Of that, each keeps what it hasn't changed itself, and sets it when it takes over.
 
-## Limits (replacements): Values of the main worker
-
-The next main worker gets numbers, strings, lists, dicts, tensors and arrays, in variables or in attributes of the
-script's own objects. Of a growing list, only the new entries are sent. If the main worker fails between the end of its
-work and the next step, the changes of that step are lost.
-
-The limits are 256 KB for a tensor, 1 MB for a step's changes, 32 MB in all, and 16 KB for a tensor that each step binds
-anew. A tensor on a GPU is sent a step later, so that no step waits for it; if the next main worker's is one step
-old, the job saves and ends. Some values are compared piece by piece, so their first change is found some steps later:
-an entry in the middle of more than 1,024, an object in a long list, and a layer of a deep model.
+Of a growing list, only the new entries are sent. A tensor on a GPU is sent a step later, so that no step waits for it.
 """
 
 import base64

@@ -7,18 +7,6 @@ Where folders can't be renamed, `uploads` writes in place, and only a folder wit
 
 Every checkpoint has the name of the run that wrote it, and the newest is the one with the largest step of the run that
 began last.
-
-## Limits (checkpoints): A framework's save that is interrupted
-
-A framework's save that fails raises an error, as under torchrun; the Trainer's shards are the exception. If all workers
-are killed during a framework's save:
-
-- The Trainer's `resume_from_checkpoint` skips the incomplete checkpoint with a warning. A checkpoint of the same step
-  from an earlier run is lost, as the Trainer writes in place.
-- After `accelerator.save_state` and Lightning's sharded checkpoints, loading gives the older state or the new one,
-  never a mix. `total_limit` deletes only after the new checkpoint is complete. Where folders can't be renamed, a new
-  folder may stay incomplete, and loading it is refused.
-- torchtitan and NeMo Automodel skip the incomplete checkpoint.
 """
 
 import contextlib

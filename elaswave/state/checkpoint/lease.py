@@ -5,26 +5,8 @@ that file. Another job watches it: if it changes, the owner lives. If it doesn't
 names only processes that are dead, the watcher takes the next number. So the number is a fencing token: an owner that
 was only frozen finds a larger one when it is about to publish or delete something.
 
-## Limits (checkpoints): The lease on a folder
-
-The lease's files are in `.elaswave-owner/`. A second job takes over if they don't change for 15 s, 40 s for an object
-store, and 80 s on a FUSE mount. It doesn't wait if the owner was stopped, or was killed and had all its workers on the
-second job's machine and in its container.
-
-A job also owns the Trainer's `output_dir`, the `dirpath` of Lightning's `ModelCheckpoint` (jobs with different
-`filename` may share it), Accelerate's automatically named checkpoints, and those of torchtitan and NeMo Automodel.
-Scripts often list these folders, so the owner's file lies beside them, as in `.out.elaswave-owner/` for `out/`, unless
-the folder is a mount point or its parent is read-only. A framework that is frozen in the midst of a save may finish the
-files of that save. Other paths that a script names, and the folders of scripts that fall back to restarts, have no
-owner.
-
-A thread of the owner renews its file. Storage that stalls delays a job's start by 30 s, its end by 10 s, and no step.
-The job looks for a new owner right before it publishes or deletes. The thread renews the file every 2 s on a disk, and
-every 10 s elsewhere. A mount must show the new file within a minute. Three gaps remain:
-
-- If three renewals in a row fail, a second job could take over. The job warns of that.
-- While all workers of a job restart, nobody renews the lease.
-- A job that freezes right before it publishes or deletes still completes that one operation.
+Scripts often list a framework's folder of checkpoints, so the files lie beside it, as in `.out.elaswave-owner/` for
+`out/`. A job looks for a new owner right before it publishes or deletes.
 """
 
 import json

@@ -37,7 +37,7 @@ Stored = dict[str, Any]
 
 DIFFERS = (
     "the checkpoint is of an earlier release; where a result was corrected since, this run differs from here on"
-    "{remedies}. See docs/upgrading.md"
+    "{remedies}. See CHANGELOG.md"
 )
 UNDIVIDED = "if the script divides its batch size or accumulation by the world size, give it the undivided ones"
 

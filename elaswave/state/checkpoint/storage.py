@@ -1,16 +1,7 @@
 """Finds out by trying what the storage of a folder can do. Mounted buckets lack much of what disks have.
 
-## Limits (checkpoints): Mounted buckets
-
-- gcsfuse on a flat bucket and Mountpoint for S3 can't rename folders, and rclone and s3fs only file by file. There a
-  checkpoint is written under its final name, as in an object store, and is complete once it has its `elaswave.json`.
-  Where files can't be renamed either, `kept.pt` is copied once.
-- rclone with a cache shows other nodes' files late. A checkpoint is complete when its parts have reached the worker
-  that publishes it. That worker waits up to 240 s, beside the training.
-- On another volume than the run folder, `accelerator.save_state` writes to a hidden folder beside its target.
-
-Mountpoint for S3 needs `--allow-overwrite` and `--allow-delete`. Otherwise old checkpoints stay, none can be replaced,
-and the folder's lease can't be renewed. DeepSpeed's own engine can then save only once.
+gcsfuse on a flat bucket and Mountpoint for S3 can't rename folders, and rclone and s3fs only file by file. rclone with
+a cache shows other nodes' files late.
 """
 
 import errno

@@ -3,13 +3,8 @@
 torch's own activation of these makes every call fail that they don't support, as with dropout. So an implementation is
 registered that gives them only the kinds of calls with which they have passed a trial on this GPU. No time is measured.
 
-## Limits (GPUs and memory): Which kernel computes attention
-
-On Hopper, a new run takes FlashAttention 3, or else 4; on Blackwell it takes 4. Each kind of call is tried first, with
-its type, head size, grouping and causality. The kernel must agree with torch's, and give the same bits eight times.
-Otherwise, and for calls with dropout or a mask, torch's own kernel computes. A resumed run keeps the kernel with which
-it began; if that is gone, the job logs that the last digits will differ. An implementation that the script activates
-itself stays.
+A trial passes if the kernel agrees with torch's, and gives the same bits eight times. A resumed run keeps the kernel
+with which it began.
 """
 
 import math

@@ -1,10 +1,6 @@
 """Keeps `triton.autotune` from choosing kernels by their speed: each worker would time them, and get other bits.
 
-## Limits (GPUs and memory): Autotuning
-
-Triton's autotuner takes the first configuration that runs, not the fastest. Kernels that were tuned before the join, or
-by another tuner, are found only by the checks for silent data corruption. `torch.backends.cudnn.benchmark` is turned
-off too, and turning it on after the join is refused.
+The autotuner takes the first configuration that runs.
 """
 
 import sys

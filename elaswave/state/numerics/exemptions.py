@@ -2,11 +2,6 @@
 
 torch's `warn_only` would do that, but it also takes attention's kernels that are not deterministic, in every script.
 So the mode stays strict, and a call that it refuses is repeated outside of it.
-
-## Limits (GPUs and memory): Operations without a deterministic kernel
-
-An unedited script may run such operations from torch 2.9 on. An operation that is not of torch, torchvision or
-flash-attn still raises an error.
 """
 
 import threading

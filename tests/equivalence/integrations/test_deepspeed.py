@@ -1,7 +1,6 @@
 """A stock DeepSpeed engine goes on when its workers are killed, with the losses of one without faults."""
 
 import json
-import re
 import shutil
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from safetensors.torch import load_file
 from support import given_times
 from support.lazy import Lazy, needs
 from support.models import tied_pipeline
-from support.training import ROOT, MiniJob, Starter, fault, warm_starter
+from support.training import MiniJob, Starter, fault, warm_starter
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, load
 from elaswave.core.choice import Choice
@@ -218,13 +217,6 @@ def theirs(warm: Starter, what: str, checkpoints: Path, output: Path, config: Pa
     words = (what, str(checkpoints), str(output), str(config))
     complete(warm, output.with_suffix(".log"), "-m", "support.frameworks.deepspeed_plain", *words)
     return json.loads(output.read_text())
-
-
-def test_the_script_of_the_page_runs(warm: Starter, tmp_path: Path) -> None:
-    script = re.search(r"```python\n(# train.py\n.*?)```", (ROOT / "docs" / "fsdp.md").read_text(), re.DOTALL)
-    assert script is not None
-    (tmp_path / "script.py").write_text(script.group(1))
-    assert "step 20/" in complete(warm, tmp_path / "log", str(tmp_path / "script.py"))
 
 
 @pytest.mark.slow

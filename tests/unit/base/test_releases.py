@@ -49,13 +49,14 @@ def test_no_install_command_asks_an_index_for_elaswave_or_names_an_unknown_extra
                 assert {*extras.split(",")} <= PROJECT["optional-dependencies"].keys(), path
 
 
-def test_the_matrix_has_every_python_and_the_manual_every_cell():
+def test_the_matrix_has_every_python_and_the_manual_every_job():
     pythons = sorted(release_of(environment.python) for environment in ENVIRONMENTS)
     assert pythons == [(3, minor) for minor in range(PYTHON.oldest[1], PYTHON.newest[1] + 1)]
     manual = (ROOT / "docs/compatibility.md").read_text()
-    for job in JOBS:
-        cells = ("refused" if job in environment.refuses else "passed" for environment in ENVIRONMENTS)
-        assert f"| job: {job} | {' | '.join(cells)} |" in manual
+    section = manual.partition("\n## What has run\n")[2].partition("\n## ")[0]
+    assert [job for job in JOBS if f"`{job}`" not in section] == []
+    refused = [(environment.name, job) for environment in ENVIRONMENTS for job in environment.refuses]
+    assert re.findall(r"`(\w+)`\s+refuses\s+`(\w+)`", section) == refused
 
 
 def test_the_manual_lists_exactly_the_toolkits_and_releases_that_are_run():

@@ -11,6 +11,8 @@ LINK = re.compile(r"\]\(([^)\s]+)\)")
 FENCE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 NAMED_PAGE = re.compile(r"\bdocs/\w+\.md(?:#[\w-]+)?")
 OF_OTHER_PROJECTS = {"docs/performance.md", "docs/validation.md"}  # sources that benchmarks cite
+LINK_INTO_SOURCE = re.compile(r"\[([^\]]+)\]\(\.\./(?:elaswave|tests)/[^)]*\.py\)")
+FOR_DEVELOPERS = {"architecture.md", "extending.md", "patches.md"}
 
 
 def anchors(page: Path) -> set[str]:
@@ -50,6 +52,12 @@ def test_a_link_that_leads_nowhere_is_found(tmp_path: Path):
     page = tmp_path / "page.md"
     page.write_text("# One `thing`, two\n[a](#one-thing-two) [b](#three) [c](gone.md) [d](https://example.org/x#y)\n")
     assert broken(page) == ["#three", "gone.md"]
+
+
+def test_a_link_into_the_source_only_shows_code():
+    """So the manual explains by itself."""
+    pages = [page for page in ROOT.glob("docs/*.md") if page.name not in FOR_DEVELOPERS]
+    assert {label for page in pages for label in LINK_INTO_SOURCE.findall(page.read_text())} == {"code"}
 
 
 def test_messages_and_comments_name_pages_that_exist():

@@ -1,13 +1,4 @@
-"""Turns chats into tokens by the model's chat template, with labels for the assistant's answers alone.
-
-## Limits (pipelines): Chat templates
-
-A chat is trained as its template writes it. What that leaves out isn't trained, such as the thoughts of earlier
-answers, or tool calls in a template without tools. A template that writes today's date always gets 26 July 2024.
-
-Nulls in messages and tools are dropped, as Parquet can't tell them from missing keys. To keep them, or the order and
-the types of arguments that differ between calls, save tools or arguments as JSON texts or with `datasets.Json`.
-"""
+"""Turns chats into tokens by the model's chat template, with labels for the assistant's answers alone."""
 
 import json
 import re

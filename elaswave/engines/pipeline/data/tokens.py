@@ -2,14 +2,7 @@
 
 Without a tokenizer, texts up to 16 MiB are read directly. All others are tokenized once per machine, into the cache.
 
-## Limits (pipelines): Encodings, JSON and CSV
-
-- Encodings: UTF-8, UTF-16 and UTF-32 give the same text, with any byte order mark and line ends.
-  For `text`, PDFs, archives and compressed files raise an error; in a folder they are skipped. So do other binary
-  files, unless `data.encoding = "binary"` asks for their raw bytes.
-- JSON: only the named column matters; others may have `NaN` or mixed types. An invalid line is named.
-- CSV: commas, semicolons, tabs or `|` separate columns, whose names match regardless of case and spaces. Empty rows and
-  trailing cells are skipped; any other row that doesn't fit the header is an error. Whole numbers are token ids.
+In CSV, commas, semicolons, tabs or `|` separate columns, whose names match regardless of case and spaces.
 """
 
 import contextlib

@@ -3,16 +3,7 @@
 Left to itself, torch would choose by a process's history: dynamic shapes after the second shape, and no compilation
 after the eighth, or after a graph break. So here every shape has its own code, and the other cases are errors.
 
-## Limits (pipelines): Compiled layers
-
-- Layers of one kind share their code, unless modules in them have hooks. Of a model of transformers, only the blocks
-  are compiled. Evaluations run uncompiled.
-- A layer must compile as one graph, or the first step raises an error. That rules out `balance_experts`, and
-  transformers' `output_router_logits` and own checkpointing; `training.activation_checkpointing` works.
-- Each shape of a layer's input takes a compilation, and the ninth raises an error. So pad batches to few lengths.
-- The backward pass isn't split. So `1f1b-split` gains nothing, and a stage holds a micro-batch's gradients of all its
-  weights at once.
-- In the first step, stages compile one after the other. Together they may take `elasticity.collective_timeout_s`.
+Layers of one kind share their code, unless modules in them have hooks. Evaluations run uncompiled.
 """
 
 import importlib.util
@@ -114,7 +105,7 @@ class LayerCompiler:
                 return self._compiled(forward, *args, **named)
             except (dynamo.exc.TorchDynamoException, dynamo.exc.FailOnRecompileLimitHit) as error:
                 why = f"layer {name} can't be compiled as one graph ({_cause_of(error)})"
-                raise ConfigError(SETTING, True, f"{why}; see docs/limits.md, or leave this out") from error
+                raise ConfigError(SETTING, True, f"{why}; see docs/pipeline.md, or leave this out") from error
 
 
 def _call(forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:

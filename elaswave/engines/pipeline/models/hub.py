@@ -3,19 +3,8 @@
 The files of a commit never change, so a worker whose machine has them in its cache needs no network. A file is
 absent only if the Hub has said so, now or to this cache. Any other failure is told, after the client's own retries.
 
-## Limits (pipelines): Models from the Hub or a folder
-
-Each machine fetches the config, the tokenizer and one form of the weights into Hugging Face's cache. `HF_TOKEN`,
-`HF_HOME` and `HF_HUB_OFFLINE` work as usual. No code from the Hub is run.
-
-A training takes the newest commit, or `model.revision`, and records it for later workers, resumed runs and the export.
-A node that doesn't share the run folder asks the Hub itself, and is refused if it gets another commit.
-
-A folder without a tokenizer reads texts as bytes if its vocabulary is 256, or if `model.vocabulary` is set.
-
-Weights are read from `*.safetensors` or `pytorch_model*.bin`. If tensors are missing or left over, the job names them
-and doesn't start. A folder without such files or their index begins with random weights, as in
-`configs/train/llama.toml`.
+A training records its commit for later workers, resumed runs and the export. A node that doesn't share the run folder
+asks the Hub itself, and is refused if it gets another commit.
 """
 
 import contextlib

@@ -1,18 +1,6 @@
 """Finds the FSDP2 units of models, and refuses those that use unsupported features.
 
 A unit is a group of parameters that FSDP2 gathers together.
-
-## Limits (sharded models): Options of FSDP2
-
-These features raise an error:
-
-- `shard_placement_fn`. Use the default.
-- A number for `reshard_after_forward`. Use `True` or `False`.
-- A parameter with its own `grad_dtype`. Leave it out, as gradients are summed exactly.
-- A layer that the degree of tensor parallelism doesn't divide. Pad the layer, or leave it out.
-- A mesh dimension for pipeline parallelism. A mesh has replicas, shards, context and tensor parallelism, in this order.
-
-`dp_mesh_dims` works with one dimension of each kind, if the model returns `to_local()` tensors.
 """
 
 from collections.abc import Sequence

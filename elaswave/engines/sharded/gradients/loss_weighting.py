@@ -7,16 +7,6 @@ is the script's own.
 That needs gradients in proportion to the loss. So the determinism check of a batch begins its first pass
 with twice the share, and halves the weight: the bits are the same, unless some function injects a gradient of its own.
 An adapter that knows such a function passes the factor on to it.
-
-## Limits (sharded models): Losses under context or expert parallelism
-
-An autograd function that injects a gradient of its own, as some auxiliary losses do, is refused in step 1, by the batch
-that is computed twice there. With `fast` numerics on GPUs, or with kernels that don't repeat their bits, that check is
-impossible. The job warns of that once the batches of the main worker's group have different weights. Automodel's
-auxiliary loss gets its weight in any case.
-
-If `step.weigh` gives the workers of a group unequal weights, `backward(gradient)` raises an error, so the script must
-call `loss.backward()`.
 """
 
 import statistics

@@ -1,15 +1,7 @@
 """Lets `fully_shard` read only this worker's shard of a parameter that is mapped from a file, and notes that file.
 
-## Limits (sharded models): Loading weights that are converted
-
-A framework's arguments, or Accelerate's variables, may ask for FSDP or ZeRO before the model is loaded. Weights that
-transformers then casts, fuses or quantizes on the CPU are written to `TMPDIR`, one at a time. So are those that the
-script casts. Each process converts all of them, but a node stores them once, until the job ends. If `TMPDIR` has no
-room, they stay in memory, with a warning.
-
-With `cpu_ram_efficient_loading` or `zero3_init_flag`, a `device_map` other than the CPU is ignored until a model is
-sharded. A warning names a model that is in memory nevertheless, such as a random one. Without `device_map="cpu"`,
-bitsandbytes first puts the full model on each GPU.
+Weights that transformers or the script converts on the CPU are written to `TMPDIR`, one at a time, and mapped from
+there. Each process converts all of them, but a node stores them once.
 """
 
 from typing import Any

@@ -4,18 +4,8 @@ Only a lower bound refuses a job. Warnings, advice and the choice of sums go by 
 
 Every step after the first one reaches the lower bound. All workers decide alike, by the smallest device.
 
-## Limits (GPUs and memory): A sharded model that doesn't fit
-
-Before its first step, a sharded job that is short of memory does this:
-
-- Exact sums don't fit, but compact ones do: an unedited script takes those, and any other is told to use them.
-- No sums fit on a device: an unedited script falls back, and any other is told how many shards it needs.
-- The snapshots don't fit on a machine, or within a container's or Slurm's limit: an unedited script falls back, and any
-  other is told how much they need, and whether fewer `snapshot.copies` fit.
-
 A run keeps its numerics: new workers and resumed runs take compact sums if it has begun with them, and never switch by
-themselves. Nor does a script for which `training.numerics` is set. Activations are not known here, so an unedited
-script that runs out of device memory in its first two steps falls back, too, sharded or not.
+themselves.
 """
 
 from bisect import bisect_left

@@ -10,12 +10,6 @@ rounding depends on an element's position. Results are bitwise identical to thos
 While it steps them, a worker holds its parameters whole. In a rechecked step, three workers step each parameter and
 vote. State with the shape of its parameter is sharded, also if the constructor makes it, as Adagrad's does. Every
 worker has the rest, such as Adafactor's factors. Hooks see the sharded model.
-
-## Limits (sharded models): Optimizers of a sharded model
-
-The optimizer's `step()` must use only its parameter groups. An optimizer raises an error if it needs a closure (LBFGS),
-sums over all gradients (Prodigy), draws random numbers (stochastic rounding), uses collectives, or has state outside of
-`state_dict()`.
 """
 
 import heapq

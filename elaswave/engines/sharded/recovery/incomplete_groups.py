@@ -4,17 +4,9 @@ All other workers keep their processes and snapshots, and wait between two steps
 the replacement fetches only its own shard. If none comes, the rest of that group leaves; or the job saves and ends,
 if it can't do without them.
 
-## Limits (sharded models): A model-parallel group without a replacement
-
-The wait for the replacement ends after `elasticity.wait_for_workers_s` plus `elasticity.start_timeout_s`. A job that is
-told to stop meanwhile writes a checkpoint of ElasWave, in place of the script's or the framework's own. Snapshots lie
-in other groups; if there are too few of those, the group's own workers hold the rest.
-
 No replacement can join if the worker fails outside of a loop's steps, or in the last step of data that end the loop.
 The rest of that group then restarts, and the complete groups go on. Without any, the job saves, and all workers restart
 from there.
-
-A job that ends for lack of a shard writes its checkpoint even if checkpoints are off.
 """
 
 import sys

@@ -1,18 +1,6 @@
 """Handles a failure at the place where it hits the script: within batches, elsewhere in a step, or outside of steps.
 
 That place decides when the recovery begins, and whether the script can go on afterwards.
-
-## Limits (sharded models): Failures after a sharded loop
-
-After the loop, within the `with` block, these calls survive a failure: `job.share`, `full_tensor()`,
-`get_model_state_dict`, `get_optimizer_state_dict`, `dcp.save`, norms and sums. The job saves a checkpoint and ends with
-status 1 if a worker fails there:
-
-- in another collective, or in a call of the model outside `job.share`;
-- after the script has changed sharded tensors;
-- after that worker alone has received whole weights, as with `cpu_offload=True`.
-
-Within a step, the job survives all of these.
 """
 
 from collections.abc import Iterator

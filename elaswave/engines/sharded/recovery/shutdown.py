@@ -1,10 +1,5 @@
 """Saves the last committed step, and ends or restarts a sharded job whose script can't go on after a failure.
 
-## Limits (sharded models): When all workers of a sharded model restart
-
-If the script raises an error in an interrupted step, all workers restart from the last step. The weights are not
-affected, but TRL may log other counts of tokens afterwards.
-
 Before the first snapshot, the job waits for a failed worker's replacement, for `elasticity.wait_for_workers_s` plus
 `elasticity.start_timeout_s`. So does a job without a checkpoint that has gone back to its beginning. If a worker fails
 while a resumed job replays or loads its checkpoint, all restart from that checkpoint. In a later training of the same

@@ -6,11 +6,7 @@ digests of what the workers read must add up to those that the job began with.
 
 Parameters are known by their indices among those of all units.
 
-## Limits (sharded models): Frozen weights without snapshots
-
-A recovery reads frozen weights from their files again, and must do so within `elasticity.collective_timeout_s`. A
-worker whose files differ leaves the job; if those of all workers differ, the job ends. With model-parallel groups,
-frozen weights get snapshots.
+A worker whose files differ leaves the job. With model-parallel groups, frozen weights get snapshots.
 """
 
 import math

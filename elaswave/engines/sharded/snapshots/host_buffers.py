@@ -2,12 +2,6 @@
 
 From eight shards on, the buffers have room for the shards of one worker less, so that a recovery needn't pin new ones.
 They are pinned in pieces of 256 MiB, so that the driver delays no heartbeat for long.
-
-## Limits (GPUs and memory): Host memory of snapshots
-
-With float32 AdamW, the snapshots of all workers of a sharded model take 24 bytes per trained parameter. On several
-nodes, each copy takes 24 more. A checkpoint that is written for longer than a step takes 12 more. The room for a
-recovery makes 27.4 bytes of the 24 on eight GPUs.
 """
 
 import mmap

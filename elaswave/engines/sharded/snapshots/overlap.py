@@ -6,8 +6,6 @@ is told that it is the main worker then, and afterwards the script's variables a
 
 A step waits for its snapshot unless it is known to be an ordinary one that the script can repeat.
 
-## Limits (sharded models): Steps that wait for their snapshots
-
 These steps wait for their snapshot, so that it doesn't overlap the next step:
 
 - All steps on CPUs or with offloaded shards.
@@ -20,16 +18,9 @@ These steps wait for their snapshot, so that it doesn't overlap the next step:
 - A step that changes sharded tensors before its batches have ended. That discards the pending snapshot, as the digest
   of its chunks shows.
 
-In a recomputed step, the Trainer's `is_world_process_zero` is false, too. `step.log`, and the logs of Lightning,
-torchtitan and Automodel, have the step once. Iterable data gives the same batches, which each worker keeps for one more
-step. A clock shows another time; if that changes the weights, the job warns.
-
 A `break` at the top of a step waits for the snapshot before the code after the loop runs. If a worker fails just then,
 the others save the step before, and the job restarts from it. If a step changes weights and then breaks before its
 batches, the last checkpoint has that change. An error that ends the job during the batches of step 8 saves step 6.
-
-If a step doesn't wait, its progress line appears when the next step's batches end. The report shows how long steps have
-waited.
 """
 
 import math

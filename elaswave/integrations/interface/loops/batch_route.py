@@ -1,7 +1,5 @@
 """The route of a batch from a prepared loader to the script's loop, and whether a repeated batch leaves a trace on it.
 
-## Limits (replacements): What may wrap a prepared loader
-
 A job can shrink only if its batches reach the loop by a *safe* route, each part of which is one of these. Anything else
 may count the batches where they can't be restored.
 

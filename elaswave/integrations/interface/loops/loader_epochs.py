@@ -1,13 +1,9 @@
 """The epoch that Accelerate counts for each prepared loader, and gives to the `set_epoch` of its data set.
 
-## Limits (frameworks): Calls of a dataset's `set_epoch`
-
 As under torchrun, the Trainer calls a dataset's `set_epoch` before each epoch, unless the sampler has a `set_epoch`, as
 the default random one does; with one worker, always. Accelerate does the same for every prepared loader. It counts the
 loops that ran to their end, or takes `loader.set_epoch`. Lightning and Fabric don't call it. New workers and resumed
 runs make the same calls.
-
-After `load_state`, Accelerate continues its count of epochs, unlike under torchrun.
 """
 
 from collections.abc import Mapping

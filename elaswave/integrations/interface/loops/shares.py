@@ -2,8 +2,6 @@
 
 Ranks with their own workers always do. Elsewhere, a script that imports its adapter gets all batches, as documented.
 
-## Limits (frameworks): Evaluations with Accelerate and Fabric
-
 A replacement begins an interrupted evaluation again. In the less common places, a failure has these effects:
 
 - Before the first training loop, on one node: collectives pass through the run folder. The others wait at the next one,
@@ -12,9 +10,6 @@ A replacement begins an interrupted evaluation again. In the less common places,
 - With a sharded model, between loops or after the last: the job saves its last step, and restarts all workers from it.
 - After `end_training`: all workers restart if a collective lacks that rank. If only the end of the loop lacks it, the
   job ends with an error.
-
-An evaluation before the training uses rank 0's weights on all ranks. Every rank reads all of a stream. With Accelerate,
-a round of batches that differs between the ranks comes from rank 0.
 """
 
 from collections.abc import Callable, Iterator

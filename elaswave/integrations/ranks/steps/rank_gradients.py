@@ -3,16 +3,6 @@
 That is so with a prepared loader; in a framework's loop, each batch enters the exact sum by itself. The
 scales often don't fit in step 1, or when a gradient has grown more than 32 times. For that case, a rank keeps its
 gradients until the step's batches are done, and can sum them again; see `HeldGradients`.
-
-## Limits (frameworks): Large gradients
-
-In a loop over a prepared loader, a worker keeps a step's gradients only up to 2^28 elements. If it has more, and the
-scales of the exact sums don't fit, that step is computed again, and a message says so. An unedited script with a
-framework's loop keeps its gradients within the same limit, unless its model is sharded on GPUs.
-
-The limit is 0.5 GB in bf16, and counts the trained parameters times the accumulated batches. Above it, a sharded
-model's loop of Accelerate or Fabric falls back if it can't shrink, or if it advances another iterator for each batch.
-`training.numerics=fast` has no scales, and so no limit.
 """
 
 import math

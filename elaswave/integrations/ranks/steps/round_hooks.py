@@ -1,19 +1,9 @@
 """Pauses a step between its rounds, where a framework's loop calls hooks. A round has one batch of each rank.
 
-## Limits (replacements): Hooks in a job that has shrunk
-
-A *round* is one batch of each rank. A framework's loop always has the substeps of one rank, so a hook such as
-`on_substep_end` runs equally often on every worker. In a job that has shrunk, a worker computes several batches of some
-rounds before that hook, and `.grad` there has the sum of all its batches so far.
-
 In a job that shrinks, a worker may compute a batch when the hooks after its round have already run. That batch still
 sees its own round: `sync_gradients`, `num_input_tokens_seen`, and the script's variables that only those hooks change.
 If batches change such a variable, too, the job saves and ends. For this, a script with such a hook
 pays for a snapshot of its variables in each substep, and for one more copy of its unsharded gradients.
-
-The same holds for a framework's hooks at the start and the end of a batch, and for its `optimizer_step` up to its
-closure. They get the worker's first batch of the round, or an earlier one if it has none. A worker without a batch in
-the first round computes one that doesn't count.
 """
 
 import math

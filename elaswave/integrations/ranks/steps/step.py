@@ -1,16 +1,4 @@
-"""One step of a framework's ranks. A *round* has one batch of each, and fillers complete the last one.
-
-## Limits (frameworks): Batches that a healthy job repeats
-
-While each rank has a worker, an unedited script of the Trainer or Lightning repeats only these batches:
-
-- with a sharded model on GPUs, each worker's first batch in steps 1, 2, 4, 8 and so on;
-- one batch of a replacement's first whole step, to find silent data corruption;
-- a few more for that purpose, with `elasticity.recheck`, or if the script imports the elastic classes;
-- a step whose large gradients don't fit the scales of the exact sums.
-
-A job that shrinks also checks for state that is carried between batches. If it finds any, the job saves and ends.
-"""
+"""One step of a framework's ranks. A *round* has one batch of each, and fillers complete the last one."""
 
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence

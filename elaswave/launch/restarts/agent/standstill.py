@@ -2,12 +2,6 @@
 
 Such a script may evaluate for long: so progress is a new collective in any process. Without one for a while, a node
 announces a `Stall`; `rounds.node_that_hangs` decides from the stalls of all nodes.
-
-## Limits (scripts that restart): Hangs of a script that restarts
-
-If the lagging ranks neither compute, read nor write, a hang is noticed after six times `elasticity.hang_s`, 60 s by
-default. Otherwise it is noticed after three quarters of `elasticity.collective_timeout_s`. The limit is at least twice
-the script's longest pause so far. By default the job only warns, and torch's own timeout still holds.
 """
 
 import itertools

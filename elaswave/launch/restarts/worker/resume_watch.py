@@ -3,20 +3,11 @@
 A save begins with `optimizer.state_dict()`, or with a `torch.save` of the weights. It has ended when one file has both
 the weights and the optimizer's state, or when the next step is taken.
 
-## Limits (scripts that restart): What the check after a restart misses
-
-The check compares a digest of about 64 values of each parameter. Not seen are saves of other ranks alone, and weights
-that are saved without the optimizer and as copies, or with safetensors. A `state_dict()` that stays in memory, or an
-asynchronous save that never ended, counts as a checkpoint.
+The check compares a digest of about 64 values of each parameter.
 
 Some scripts warm their kernels with real steps before they load. So the stop comes after at most 32 steps, but before
 the step of the first save, and before rank 0 calls `torch.save`. A file that rank 0 has replaced with `torch.save`
 before its first step is restored. All processes are killed, so that no signal handler or `finally` saves.
-
-The check doesn't see data or counters, so a script that repeats its first batches, or forgets its best loss, passes.
-
-Until a script is known to have resumed, the files of its earlier starts are kept before it replaces or removes them.
-That misses child programs, remote storage, and updates in place, as with `r+`.
 """
 
 import atexit

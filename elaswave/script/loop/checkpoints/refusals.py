@@ -3,8 +3,6 @@
 One worker alone may be refused or fail, at any line. So the workers have no group here, and use files in the run
 folder.
 
-## Limits (scripts that restart): What is saved after a late refusal or error
-
 A worker with an error waits up to 2 s to hear whether the job ends, and the others wait for it. If the main worker
 fails after a training loop, it saves in any case. What is saved depends on the job:
 

@@ -16,14 +16,6 @@ A standby that repeats the interrupted step of a script's own sharded loop costs
 a batch of that step. Workers keep a digest of the exact gradient sums of their first batches, and the repeated step
 must give the same. Otherwise all compute one more batch, before the optimizer runs. The digest reads a worker's shard
 of the sums once in every step. It needs exact numerics, and all trained parameters to be sharded.
-
-## Limits (checks): Batches that are never checked
-
-These batches are never checked: those of streams that a script's own loop reads by groups of shards; those of the
-ranks' own loaders; those of a model-parallel group whose experts see several batches; and those of a loop over a
-prepared loader that call a collective. While each rank of an unedited script has a worker, a check needs
-`elasticity.recheck`, except in a new worker's first step in a framework's loop. With a prepared loader, a check repeats
-the loop's body.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -5,14 +5,6 @@ That check computes a batch twice, and compares the bits of its gradients.
 Each worker checks its first batch in steps 1, 2, 4, 8 and so on, unless it is the only worker. The second computation's
 changes to the script's variables are undone, so only `enumerate(step)`, output and files show that batch twice. On a
 GPU, the job first warns, and `checks.data_flow` then tells carried state from a kernel's noise.
-
-## Limits (your own loop): CUDA graphs and compact sums
-
-A CUDA graph that writes to the `.grad` of its capture raises an error. After each replay of the graph, the script must
-set `.grad` to clones of these tensors.
-
-`compact` numerics keep fewer bits the more batches a step has, and the job warns above 512 batches. With 32 batches per
-step, a parameter's largest gradient keeps 20 bits, and a small GPT learns as well as with `exact` numerics.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

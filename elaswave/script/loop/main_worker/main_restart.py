@@ -3,22 +3,6 @@
 No survivor has run what the script sets up under `if is_main`, so none is told that it is the main worker meanwhile.
 So it is outside of the steps of a sharded model, where a successor can't repeat what the others have done.
 
-## Limits (replacements): When no successor can join
-
-No successor can join if three in a row have failed, if one differs from the other workers, if no restarts are left, or
-if the main worker's node is gone and only one worker is left. The survivors then save the last step, also if
-checkpoints are off; a pipeline without checkpoints does so only with `checkpoint.save_last`. What follows depends on
-where the main worker has failed:
-
-- In the batches of a framework's script whose ranks all have workers, all restart before that step, so nothing is left
-  out.
-- Outside of the steps of a sharded model, all restart at the next barrier, collective or step, and run the lines after
-  the last step again.
-- In a pipeline, or elsewhere in the training, no worker is the main one until the next step, before which all restart.
-  Outside of a pipeline, a message names the place whose logging or saving is left out.
-- After the training, the job saves when the script asks for the main worker, and ends with the command that resumes. It
-  also ends so if its nodes don't share the checkpoint's folder.
-
 A survivor acts without the setup only where a restart would lose the state or the result that all wait for, and a
 message says so: in `job.on_main`, when the job is told to stop, if the state can't be saved, and after a sharded
 model's job has ended. Then, and if work is left out, the job finishes its training, but ends with status 1.

@@ -2,22 +2,6 @@
 
 Workers form a group only while they train. Here the main worker leaves its result in the run folder, where the others
 wait for it, and where spares and restarted workers find it later.
-
-## Limits (your own loop): Calls before and after the training
-
-A resumed run repeats the work before its first loop, but `save` there keeps an existing file. The job's calls work in
-these places:
-
-                                           before the first loop       from then on  after the `with` block
-    on_main, save(path, value), is_main    yes                         yes           yes
-    save(path)                             an error                    yes           unless sharded
-    position                               an error                    yes           yes
-    share                                  an error                    yes           an error
-    steps                                  yes                         yes           an error
-    mesh                                   before `keep`               if sharded    an error
-    rank, size                             -1 and 0 under a launcher   yes           as at the end
-
-A script may call `elaswave.join` several times. The second job's run folder is `RUN-training-2`.
 """
 
 import json

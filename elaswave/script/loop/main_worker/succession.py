@@ -6,17 +6,6 @@ the script up to that place, loads the state, and is the main worker from there 
 so it gets the state again after each step of an optimizer. Before the next step all wait, and it joins as a new worker.
 
 So all that the main worker does alone is done at least once, with the values that the script had there.
-
-## Limits (replacements): Work that a successor doesn't repeat
-
-A successor repeats the main worker's interrupted work, with these exceptions:
-
-- With a sharded model, the successor takes part in the interrupted step. It can't repeat code outside of steps, so all
-  restart for that.
-- In a pipeline, the successor takes part in the step. The loop's body, and the code after the loop, are repeated only
-  within the job's `with` block.
-- If the run folder isn't shared, or `script_state` is `off` or `explicit`, the successor joins before the next step. A
-  message names the step whose logging or saving was skipped.
 """
 
 import atexit

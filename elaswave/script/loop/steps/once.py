@@ -3,20 +3,8 @@
 A replay must not ask for it at all. So the journal has samples: for each line of the script that calls `step.once`, the
 results of the first batch that has come there.
 
-## Limits (your own loop): Results of `step.once`
-
-A result of `step.once(work)` may have up to 1 GiB, and the script gets a copy without gradients. For a result above
-1 MB, a replay gets zeros of the same shapes. `work` runs once for each call in each pass. Until its result is stored,
-it may run again if its worker dies, or if another worker checks the batch; the first stored result counts. A checkpoint
-holds the position in the prompts, so answers that aren't trained yet are asked for again.
-
-To generate beside the training, a script lets its loader ask K batches ahead:
-`DataLoader(prompts, collate_fn=ask, num_workers=1, prefetch_factor=K)`, with `step.once(lambda: batch)`. A replay then
-loads none. `ask` must find a working server. `examples/rollouts.py` logs the age of the answering weights with
-`step.log`, and drops old answers with `step.weigh(0)`.
-
-If the run folder is full or not shared, a worker that computes the batch again gets a new result. `work` may take three
-quarters of `elasticity.collective_timeout_s`.
+Until its result is stored, `work` may run again, if its worker dies or another worker checks the batch. The first
+stored result counts.
 """
 
 import linecache

@@ -1,11 +1,4 @@
-"""What a loop does before and after each `optimizer.step()` of its script.
-
-## Limits (your own loop): Gradients that are not finite
-
-Before an optimizer applies them, the job saves its last step and ends. With fast numerics, it knows of them only by the
-logged `loss`. An unedited script trains on, as under torchrun, and so does an optimizer that calls a closure; once a
-weight is NaN, such a job deletes no checkpoint.
-"""
+"""What a loop does before and after each `optimizer.step()` of its script."""
 
 from collections.abc import Callable
 from functools import partial
