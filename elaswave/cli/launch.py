@@ -193,7 +193,8 @@ def space_needed(config: Config) -> int:
     num_written = config.training.steps // checkpoint.every_steps
     # With checks for wrong results, some older checkpoints are kept to roll back to.
     num_older = min(checkpoint.num_older, max(0, num_written - checkpoint.keep)) if config.elasticity.recheck else 0
-    num_at_once = checkpoint.keep + num_older + 1  # with the one that is being written
+    num_milestones = config.training.steps // checkpoint.save_retain_interval if checkpoint.save_retain_interval else 0
+    num_at_once = checkpoint.keep + num_older + num_milestones + 1  # with the one that is being written
     return run_folder.SPACE_BYTES + 12 * parameters * num_at_once  # fp32 weight and two moments
 
 

@@ -20,6 +20,7 @@ from elaswave.reports.state_text import describe
 from elaswave.reports.summary import (
     RunReport,
     backends_text,
+    course_rows,
     devices_text,
     energy_text,
     json_parts,
@@ -103,6 +104,7 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
     trained = f"{ledger.samples} trained, {ledger.samples_lost} lost, {ledger.duplicate_samples} twice"
     rows = [
         ("steps", f"{report.last_step} {report.steps_text()}"),
+        *course_rows(report.history),
         ("final loss", "-" if last_step is None or last_step.loss is None else f"{last_step.loss:.6g}"),
         *(("held out", held_out_summary(series)) for series in by_set(report.history.held_out).values()),
         (ledger.unit, trained),

@@ -31,6 +31,7 @@ from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, may_differ, short_path
 from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.launch.worker import sandbox_hooks
+from elaswave.run.event_fields import Resumed
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, parent_of_runs, utc_stamp
 from elaswave.state.checkpoint import folders, migrate, pruning
@@ -93,7 +94,8 @@ class Checkpoints(CheckpointWriter):
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False
-        self.format = Format(folders.newest_of_run, pruning.prune, _code_in_manifest, has_manifests=True)
+        prune = partial(pruning.prune, stays=self._is_spared)
+        self.format = Format(folders.newest_of_run, prune, _code_in_manifest, has_manifests=True)
         self.of_script = CheckpointWriter(recorder)
         self.origin: Path | None = None
         self.origin_step = 0
@@ -105,6 +107,8 @@ class Checkpoints(CheckpointWriter):
         """Record the checkpoint that the run resumes from."""
         self.origin = folder
         self.origin_step = step
+        if folders.run_of(folder) != self.run:  # otherwise it has only gone back
+            self._recorder.emit(Resumed, step=step, path=str(folder))
 
     def note_structure(self, digest: str) -> None:
         """Record the structure that the model has before its training, if the engine knows it."""
@@ -150,6 +154,12 @@ class Checkpoints(CheckpointWriter):
     def is_due(self, step: int) -> bool:
         """Return whether this step is saved: by the interval, or in place of a checkpoint that a failure has cost."""
         return self.are_on and (step % self._config.every_steps == 0 or step == self.due_step)
+
+    def is_milestone(self, step: int) -> bool:
+        """Return whether this step's checkpoint is kept for ever: by the interval, or in place of one that was lost."""
+        interval = self._config.save_retain_interval
+        last_saved = min(step - 1, max(self.saved_step, self.origin_step))
+        return interval > 0 and step // interval > last_saved // interval
 
     def note_commit(self, step: int) -> None:
         if self.is_due(step):
@@ -211,6 +221,7 @@ class Checkpoints(CheckpointWriter):
             run=self.run,
             made=optimizer_settings(member),
             code=self.code,
+            is_milestone=self.is_milestone(step),
         )
 
     # -- whose checkpoints they are --------------------------------------------------------------------------------
@@ -298,11 +309,17 @@ class Checkpoints(CheckpointWriter):
 
     def keep_older(self, *, is_on: bool) -> None:
         """Make pruning spare some older checkpoints, to roll back to after silent data corruption."""
+        self._keeps_older = is_on and self._config.num_older > 0 and self.are_on
+
+    def _is_spared(self, step: int, newest: int) -> bool:
+        """Return whether a checkpoint stays by its step alone, so that its manifest needn't be read."""
         config = self._config
-        self._keeps_older = is_on and config.num_older > 0 and self.are_on
-        if self._keeps_older:
-            is_spared = partial(pruning.is_milestone, every_steps=config.every_steps, count=config.num_older)
-            self.format = self.format._replace(prune=partial(pruning.prune, stays=is_spared))
+        return self._is_retained(step) or (
+            self._keeps_older and pruning.is_rollback_point(step, newest, config.every_steps, config.num_older)
+        )
+
+    def _is_retained(self, step: int) -> bool:
+        return self._config.save_retain_interval > 0 and step % self._config.save_retain_interval == 0
 
     def keep_all(self) -> None:
         """Delete no checkpoint from now on, as later ones may be worse."""
@@ -319,7 +336,7 @@ class Checkpoints(CheckpointWriter):
         with contextlib.suppress(OSError):
             folders.remove_unfinished(self.folder)
             if self._keeps_older and (newest := self.newest()) is not None:
-                pruning.prune(newest, self._config.keep)
+                pruning.prune(newest, self._config.keep, lambda step, _: self._is_retained(step))
 
     def remove_after(self, step: int) -> None:
         """Delete this run's checkpoints of later steps, which may be corrupted."""

@@ -260,7 +260,7 @@ class _Reader:
 
     def _steps_to_keep(self, rows: NDArray[Any]) -> NDArray[np.bool_]:
         """Return a mask of the steps that keep their events besides the sample: unusual ones, and those around them."""
-        is_unusual = rows["is_unusual"].copy()
+        is_unusual = rows["is_unusual"] | (rows["is_committed"] & (rows["size"] == 0))  # a skipped step has size 0
         for size in np.unique(rows["size"][rows["is_committed"]]):
             if size > 1 << 20:  # no step has so many micro-batches, so the file is damaged
                 raise CannotCompact

@@ -23,6 +23,7 @@ from elaswave.run.event_fields import (
     HeldOut,
     Recovered,
     Replanned,
+    Resumed,
     Slow,
     Span,
     ViewChange,
@@ -83,6 +84,7 @@ class History:
     config: Mapping[str, Any] = field(default_factory=dict)  # the run's settings as nested mappings; empty when unknown
     name: str = ""
     command: str = ""  # that started the run; may be empty
+    origin: Resumed | None = None  # the checkpoint of another run that this one began from
     started_t: float = 0.0
     ended_t: float = 0.0
     members: tuple[Membership, ...] = ()
@@ -190,6 +192,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         config=settings,
         name=str(run_event.get("name") or as_mapping(settings.get("run")).get("name") or ""),
         command=str(run_event.get("command") or ""),
+        origin=next(iter(parsed_by_class[Resumed]), None),
         started_t=run.started_t,
         ended_t=ended_t,
         members=_memberships(joins_and_leaves, views, parsed_by_class[Commit], parsed_by_class[Death], last_step),
@@ -381,6 +384,7 @@ _READERS: dict[str, Callable[[RawEvent], object]] = {
     Kind.SPAN: partial(read, Span),
     Kind.WRONG: partial(read, Wrong),
     Kind.WENT_BACK: partial(read, WentBack),
+    Kind.RESUMED: partial(read, Resumed),
     **dict.fromkeys((Kind.ERROR, Kind.CHECKPOINT, *_NOTES_OF_JOB), _note),
 }
 

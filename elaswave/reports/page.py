@@ -20,7 +20,15 @@ from elaswave.reports.mttr_text import PART_TITLES, total_text
 from elaswave.reports.script_report import RESTARTS_HEADER, restart_row, script_facts
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.status import RunStatus
-from elaswave.reports.summary import RunReport, backends_text, devices_text, energy_text, rechecks_text, snapshots_text
+from elaswave.reports.summary import (
+    RunReport,
+    backends_text,
+    course_rows,
+    devices_text,
+    energy_text,
+    rechecks_text,
+    snapshots_text,
+)
 from elaswave.reports.templating import Tile, render
 from elaswave.reports.throughput_text import left_columns, period_notes, period_rows
 from elaswave.reports.timeline import rank_plans, windows
@@ -247,6 +255,7 @@ def _totals(report: RunReport) -> list[list[str]]:
     last = ledger.steps[-1] if ledger.steps else None
     loss = "-" if last is None or last.loss is None else f"{last.loss!r} = {last.loss.hex()}"
     rows = [
+        *([name.capitalize(), text] for name, text in course_rows(report.history)),
         ["State digest after the last step", (last.digest or "not recorded") if last else "-"],
         ["Loss of the last step, exact", loss],
     ]

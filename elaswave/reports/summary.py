@@ -11,7 +11,7 @@ from itertools import islice
 from statistics import fmean, median
 from typing import Any
 
-from elaswave.base.formatting import duration, energy, for_json, percent, size
+from elaswave.base.formatting import counted, duration, energy, for_json, percent, size
 from elaswave.base.grouping import grouped
 from elaswave.config import ENDLESS
 from elaswave.reports import steps
@@ -29,6 +29,7 @@ from elaswave.run.events import Phase
 
 SCHEMA = 1  # version of `report.json`; raised when a key changes its meaning
 ERRORS_MAX = 3  # how many of its last errors a failed run shows
+SKIPPED_MAX = 10  # how many of its last skipped steps a run shows; `report.json` has all
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +121,19 @@ def devices_text(devices: tuple[Device, ...]) -> str:
     busy = [device.busy for device in devices if device.busy is not None]
     share = f"; busy for {fmean(busy):.0%} of the time" if busy else ""
     return f"{counts}; one worker used at most {size(fullest.bytes_most)}{of}{share}"
+
+
+def course_rows(history: History) -> Iterator[tuple[str, str]]:
+    """Yield a name and a text for the checkpoint that a run began from, and for its skipped steps, if it has any."""
+    if history.origin is not None:
+        yield "began from", f"step {history.origin.step} in {history.origin.path}"
+    if skipped := [f"{step} ({why})" for step, why in skipped_steps(history).items()]:
+        yield "skipped", f"{counted(len(skipped), 'step')}, last {', '.join(skipped[-SKIPPED_MAX:])}"
+
+
+def skipped_steps(history: History) -> dict[int, str]:
+    """Return why each skipped step was skipped, by its number."""
+    return {commit.step: commit.skipped for commit in history.commits if commit.skipped}
 
 
 def snapshots_text(history: History) -> str:
@@ -377,6 +391,7 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         "ok": not report.failures,
         "failures": report.failures,
         "command": history.command,
+        "origin": history.origin and fields_of(history.origin, "step", "path"),
         "config": history.config,
         "goodput": history.run.goodput,
         "throughput": _throughput(report),
@@ -460,6 +475,7 @@ def _steps(report: RunReport) -> dict[str, Any]:
         "unconfirmed_samples": step_ledger.unconfirmed_samples,
         "missing_steps": step_ledger.gaps,
         "disagreeing_steps": step_ledger.disagreements,
+        "skipped_steps": [*skipped_steps(report.history)],
         "attempted_again": [step.step for step in step_ledger.steps if step.attempts > 1],
         "steps_per_s": report.steps_per_s,
         "tokens_per_s": median([rate.tokens_per_s for rate in report.rates]) if report.rates else None,

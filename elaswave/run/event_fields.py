@@ -244,6 +244,8 @@ class Commit(ByWorker):
     """Duration of the step."""
     counted: int | None = None
     """Number of micro-batches in the all-reduce, according to the vote."""
+    skipped: str = ""
+    """Why the step has changed nothing: `not finite` or `named`. It has no loss then, and no micro-batch counts."""
     rechecked: int = 0
     """Number of micro-batches that a second worker has recomputed, with the same result."""
     copied_bytes: Annotated[int | None, Column("copied per step", size)] = None
@@ -651,6 +653,14 @@ class Checkpoint(Event):
     step: int
     path: str
     bytes: int
+
+
+@event(Kind.RESUMED)
+class Resumed(Event):
+    """A worker begins from the checkpoint of an earlier run."""
+
+    step: int
+    path: str
 
 
 UNSAVED = "unsaved"

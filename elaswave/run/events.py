@@ -84,6 +84,7 @@ class Kind(StrEnum):
     METRICS = "metrics"
     HELD_OUT = "held_out"
     CHECKPOINT = "checkpoint"
+    RESUMED = "resumed"
     SERVER = "server"
     ERROR = "error"
     SCRIPT_STARTED = "script_started"

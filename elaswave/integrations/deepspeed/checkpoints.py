@@ -43,6 +43,7 @@ Parameters = Sequence[tuple[str, tuple[int, ...], int]]  # as in `state.paramete
 
 
 CODE_FILE = "elaswave-code.json"  # in a checkpoint; see `Manifest.code`
+MILESTONE_FILE = "elaswave-milestone"  # likewise; see `Manifest.is_milestone`
 
 
 def _code_of(checkpoint: Path) -> Mapping[str, str]:
@@ -53,9 +54,9 @@ def _code_of(checkpoint: Path) -> Mapping[str, str]:
 
 
 def _prune(written: Path, keep: int) -> None:
-    """Delete old checkpoints, except for those that other code has written."""
+    """Delete old checkpoints, except for milestones and those that other code has written."""
     code = _code_of(written)
-    export.prune(written, keep, lambda checkpoint: not changed_code(_code_of(checkpoint), code))
+    export.prune(written, keep, lambda old: not ((old / MILESTONE_FILE).exists() or changed_code(_code_of(old), code)))
 
 
 UNIVERSAL = Format(newest=lambda folder, _run: export.newest(folder), prune=_prune, code=_code_of)
@@ -199,6 +200,8 @@ def _write_common_state(member: Member, unfinished: Path, engine: Any, scalars: 
     step = member.step
     parameters = parameters_of(engine.optimizer)
     folders.write_file(unfinished / CODE_FILE, json.dumps(member.checkpoints.code))
+    if member.checkpoints.is_milestone(step):
+        folders.write_file(unfinished / MILESTONE_FILE, "")
     common = export.CommonState(
         step=step,
         samples=engine.global_samples,
@@ -230,8 +233,8 @@ def _write_parameters(
     return sizes
 
 
-def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
-    """Load this worker's part of the newest complete checkpoint, and return its step; every worker calls it.
+def resume(path: str, engine: Any, layout: Layout, group: Group) -> tuple[Path, int]:
+    """Load this worker's part of the newest complete checkpoint, and return that and its step; every worker calls it.
 
     The path is that of a checkpoint, universal or native; of a folder of checkpoints; or of a run.
     """
@@ -262,7 +265,7 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
     engine.global_samples = int(model_states["global_samples"])
     if engine.lr_scheduler is not None and model_states["lr_scheduler"] is not None:
         engine.lr_scheduler.load_state_dict(without_unread(model_states["lr_scheduler"]))
-    return step
+    return folder, step
 
 
 def _read_universal(

@@ -305,7 +305,10 @@ class Training(Engine):
             member.set_step(restored.number)
             member.set_loss(restored.loss)
         elif (path := checkpoints.find_origin(member, self.engine.real)) is not None:
-            member.set_step(checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group))
+            origin, step = checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group)
+            member.set_step(step)
+            if not member.restart.checkpoint:
+                member.checkpoints.set_origin(origin, step)
             self._tried_saving_step = member.step
         else:
             choose_denormals(member, Denormals.AUTO)

@@ -46,6 +46,7 @@ class Manifest:
         attempt: the name of the one save that all the checkpoint's files come from.
         rules: the revision of the formats and results of the release that wrote it; see `migrate`.
         attention: a pipeline's deterministic attention, such as FA3; empty for torch's own.
+        is_milestone: no run deletes it, whatever its own settings.
     """
 
     step: int
@@ -63,6 +64,7 @@ class Manifest:
     model: Mapping[str, Any] = field(default_factory=dict)
     attempt: str = ""
     attention: str = ""
+    is_milestone: bool = False
     samples_read: tuple[int, ...] = ()
     rules: int = migrate.REVISION
 

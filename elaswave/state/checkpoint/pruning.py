@@ -1,6 +1,6 @@
 """Decides which checkpoints are deleted once a newer one is complete.
 
-Those of another run go only if the new checkpoint continues their training.
+Milestones stay. Those of another run go only if the new checkpoint continues their training.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ from elaswave.state.checkpoint.manifests import read_manifest
 CONTINUES_FILE = "continues"  # in a run folder: names the earlier run whose checkpoints this one prunes with its own
 
 
-def is_milestone(step: int, newest: int, every_steps: int, count: int) -> bool:
+def is_rollback_point(step: int, newest: int, every_steps: int, count: int) -> bool:
     """Return whether pruning spares the checkpoint of `step` as one of `count` older ones at doubling distances.
 
     They are 2 to 3 intervals of `every_steps` older than the `newest` step, 4 to 7, and so on.
@@ -73,14 +73,15 @@ def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda s
     older = sorted((path for path in [*taken_over, *runs] if step_of(path) < newest), key=step_of)
     for old in [*older, written][:-keep]:
         is_own = runs.get(old) == runs[written] is not None
-        if not stays(step_of(old), newest) and (is_own or _continues(written, old)):
+        if not stays(step_of(old), newest) and _is_superseded(old, written, is_own=is_own):
             remove(old)
     remove_unfinished(parent, before=newest)
 
 
-def _continues(newer: Path, older: Path) -> bool:
-    """Return whether two checkpoints are known to be of one training."""
+def _is_superseded(older: Path, newer: Path, *, is_own: bool) -> bool:
+    """Return whether a checkpoint is known to be no milestone, and of the same run or training as a newer one."""
     try:
-        return read_manifest(newer).continues(read_manifest(older))
+        manifest = read_manifest(older)
+        return not manifest.is_milestone and (is_own or read_manifest(newer).continues(manifest))
     except ConfigError:
         return False

@@ -13,7 +13,14 @@ def space(steps=1000, recheck=0.01, **checkpoint):
 
 @pytest.mark.parametrize(
     ("settings", "num_kept"),
-    [({}, 6), ({"keep": 3, "keep_older": 1}, 4), ({"recheck": 0}, 2), ({"steps": 30}, 3), ({"steps": 5}, 2)],
+    [
+        ({}, 6),
+        ({"keep": 3, "keep_older": 1}, 4),
+        ({"recheck": 0}, 2),
+        ({"steps": 30}, 3),
+        ({"steps": 5}, 2),
+        ({"save_retain_interval": 250}, 10),
+    ],
 )
 def test_older_checkpoints_count_where_a_run_keeps_them(settings, num_kept):
     assert space(keep=num_kept - 1) < space(**settings) == space(keep=num_kept)

@@ -15,7 +15,7 @@ from elaswave.core.recheck.search import Search
 from elaswave.core.recheck.verdict import Cause, Divergence, Verdict, judge
 from elaswave.faults.kinds import Wrong
 from elaswave.faults.wrong_results import set_faults
-from elaswave.state.checkpoint.pruning import is_milestone
+from elaswave.state.checkpoint.pruning import is_rollback_point
 from elaswave.state.numerics.digests import digest_of_all
 
 
@@ -165,6 +165,6 @@ def test_each_try_goes_back_twice_as_far_until_a_checkpoint_is_proved():
 def test_older_checkpoints_stay_at_doubling_distances():
     kept = list[int]()
     for newest in range(10, 2000, 10):
-        kept = [step for step in kept if step == newest - 10 or is_milestone(step, newest, 10, 4)] + [newest]
+        kept = [step for step in kept if step == newest - 10 or is_rollback_point(step, newest, 10, 4)] + [newest]
         distances = Counter(((newest - step) // 10).bit_length() for step in kept)
         assert newest < 320 or distances == dict.fromkeys(range(6), 1)

@@ -523,10 +523,10 @@ def test_steps_are_in_the_order_of_their_numbers_beyond_eight_digits(tmp_path: P
     assert steps_in(made(tmp_path, 10**8 - 1, 10**8)) == [10**8 - 1, 10**8]
 
 
-@pytest.mark.parametrize(("count", "milestones"), [(0, []), (1, [40, 50, 60])])
-def test_older_checkpoints_stay_only_if_some_are_wanted(count, milestones):
+@pytest.mark.parametrize(("count", "kept"), [(0, []), (1, [40, 50, 60])])
+def test_older_checkpoints_stay_only_if_some_are_wanted(count, kept):
     steps = range(10, 70, 10)
-    assert [step for step in steps if pruning.is_milestone(step, 69, 10, count)] == milestones
+    assert [step for step in steps if pruning.is_rollback_point(step, 69, 10, count)] == kept
 
 
 @pytest.mark.parametrize("by_torchrun", [False, True])
