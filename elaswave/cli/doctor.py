@@ -462,45 +462,14 @@ def _conclude(args: argparse.Namespace, words: Sequence[str], machine: Machine, 
 
 
 EPILOG = """\
-The rows of the table for SCRIPT:
-  command: what a toolkit's command starts
-  world size: that of torchrun's run, which must be the number of workers, or
-      nothing is compared. Without GPUs, all runs get ACCELERATE_USE_CPU and
-      PL_TRAINER_DEVICES; a script that names `devices` itself, or uses Fabric,
-      must ask for that number
-  elastic: whether the other workers continue after a failure, or why the script
-      falls back to restarts
-  first weights: only if they differ between two runs under torchrun, as the
-      model has no seed
-  number of updates: their count if the script ends within the trial, or else
-      what its framework plans; must equal torchrun's
-  learning rate: the optimizers' largest rate; must equal torchrun's in every
-      step
-  size of an update: root mean square of a step's change to the weights, from up
-      to a million of them per worker; must be within 5 % of torchrun's
-  logged losses: each step's losses, as a mean over the ranks; within 5 %
-  evaluation: rank 0's numbers of each evaluation; within 5 %
-  time of a step: the median. The first steps have extra checks and may not use
-      NCCL yet, so later steps can be faster
-  the same with fast numerics: that time with the script's own kernels
-  peak memory: what torch has allocated on the fullest GPU; without GPUs, the
-      resident memory of the largest worker
-  time to recover: from the kill to the next committed step, and whether a
-      replacement has trained
-  bitwise identical: whether the kill has changed a loss or a weight
-  kill after a checkpoint: the file after which the main worker was killed, or
-      that the script has written none in time
-  main worker replaced: whether a new process has taken rank 0, the others have
-      kept theirs, and the job has come as far, with the same bits
-  end of the script: whether the runs have reached it, or else the last step and
-      the lines after the training. Branches of the loop that only later steps
-      take are not listed
-  untested release: only if the script uses a framework with untested changes;
-      whether this user's later jobs on this host are elastic with it
+The rows of the table for SCRIPT compare it with torchrun. The number of updates
+and the learning rate must be equal. Losses, evaluations and the size of an
+update, the root mean square of a step's change to the weights, must be within
+5 %. A row with several numbers shows the one that agrees least. The first steps
+have extra checks, so later steps can be faster.
 
-A row with several numbers shows the one that agrees least, and how many share
-its verdict. In report.json, is_compared is false for a row that could not be
-compared.
+A script that names `devices` itself, or uses Fabric, must ask for the number of
+workers. In report.json, is_compared is false for a row that was not compared.
 
 Exit status: 0 all is well, 1 machine or SCRIPT has a problem, 2 wrong use."""
 

@@ -54,8 +54,7 @@ class Elasticity(Section):
     min_workers: PositiveInt = 1
     """The job pauses while it has fewer live workers."""
     wait_for_workers_s: Seconds = 120.0
-    """How long a paused or starting job waits for missing workers. Time in which all of them run, but have not reached
-    the first step, counts towards `start_timeout_s` instead."""
+    """How long a paused or starting job waits for missing workers."""
     rejoin_timeout_s: Seconds = 1800.0
     """How long a partitioned node keeps trying to rejoin its job."""
     heartbeat_s: Seconds = 0.2
@@ -63,13 +62,12 @@ class Elasticity(Section):
     suspicion_s: Seconds = 2.0
     """A worker or node that is silent for this long counts as dead."""
     hang_factor: Annotated[float, Field(ge=0)] = 10.0
-    """Replace a worker that blocks others without progress for this many step times; 0 disables. Work of unknown
-    duration, such as a first step, gets three quarters of `collective_timeout_s`: see docs/troubleshooting.md."""
+    """Replace a worker that [blocks others](troubleshooting.md#hangs) for this many step times; 0 disables."""
     hang_s: Seconds = 10.0
-    """Lower bound of the time limit that `hang_factor` gives; capped at three quarters of `collective_timeout_s`."""
+    """Lower bound of the time limit that `hang_factor` gives."""
     on_hang: Literal["auto", "replace", "warn"] = "auto"
-    """What follows when a worker [hangs](troubleshooting.md#hangs), after its stacks were saved: `replace` it, or only
-    `warn`. `auto` replaces a worker of a job, and warns of an unedited script that keeps its own processes."""
+    """`replace` a worker that hangs, or only `warn`. `auto` replaces it, except in a script whose processes all
+    restart."""
     tries: Count = 20
     """End the job after this many consecutive failures in the same step; 0: no limit. A repeating exception ends it
     sooner."""
@@ -78,11 +76,11 @@ class Elasticity(Section):
     start_timeout_s: Seconds = 1800.0
     """Timeout from the start of a worker's process to its first step: for imports, downloads, data and the model."""
     leave_timeout_s: Seconds = 20.0
-    """How long a stop or planned leave may take before the worker is killed. It [gets
-    more](checkpoints.md#time-to-save) if `notice_s` is longer, or if steps and checkpoints need it."""
+    """How long a stop or planned leave may take. It gets more if `notice_s` is longer, or if steps and checkpoints need
+    it."""
     notice_s: Annotated[float, Field(ge=0, le=86_400)] = 0.0
-    """How long the scheduler waits between its signal and SIGKILL. The job warns if a step and a checkpoint take
-    longer. 0: unknown, or the notice of `spot_cloud`."""
+    """How long the scheduler waits [between its signal and SIGKILL](checkpoints.md#time-to-save). 0: unknown, or the
+    notice of `spot_cloud`."""
     leave_status: Annotated[int, Field(ge=0, le=255)] = 0
     """Exit status of an agent whose node leaves a job that continues. A Kubernetes Job treats 0 as success and starts
     no replacement pod."""
@@ -95,8 +93,8 @@ class Elasticity(Section):
     metadata_url: Annotated[str, Field(pattern=r"^http://[\w.-]+(:\d{1,5})?$")] = "http://169.254.169.254"
     """URL of the metadata service of `spot_cloud`."""
     young_s: Annotated[float, Field(ge=0)] = 30.0
-    """Crash-loop backoff: after four workers in a row fail within this time of joining, the next replacement is delayed
-    by 2 s, doubling up to a minute; not while the job is paused. 0 disables."""
+    """After four workers in a row fail within this time of joining, replacements back off, up to a minute. 0
+    disables."""
     background_migration: bool = True
     """Migrate optimizer state to its new layout asynchronously, while training continues."""
     spares: Count = 1
@@ -104,25 +102,23 @@ class Elasticity(Section):
     transport: Transport = Transport.AUTO
     """The built-in transport: `auto`, `shm` (shared memory) or `tcp`."""
     collectives: Collectives = Collectives.AUTO
-    """Collective backend: `links` (the built-in transport), `nccl` or `gloo`; `auto`: `nccl` if each worker has its own
-    GPU, or else `links`. Results are bitwise identical. See [when to choose gloo](devices.md#when-to-choose-gloo)."""
+    """The [collective backend](devices.md#exchange-of-gradients-and-weights): `auto`, `links` (the built-in transport),
+    `nccl` or `gloo`."""
     script_state: ScriptState = ScriptState.SHARE
-    """How new workers and resumed runs get the script's variables. `share` [replays](replacements.md#new-workers) the
-    steps that changed more than values, and sends what differs. `replay` runs all steps. `name` runs all, and only
-    reports differences. `off` neither replays nor compares. `explicit` also
-    [never inspects the script](patches.md#one-switch).
-    """
+    """How new workers and resumed runs get the script's variables. `share` [replays](replacements.md#the-replay) only
+    the steps that changed objects, and `replay` all; both send the values that differ. With `name`, a replacement
+    replays every step, and reports such values, but doesn't correct them. `off` neither replays nor compares.
+    `explicit` also [never inspects the script](patches.md#one-switch)."""
     rank_stand_ins: bool = False
-    """Let another rank's value [stand in](replacements.md#results-that-affect-the-training) for a missing one in the
-    collectives of a framework's script, whose results are then inexact. Otherwise such a job saves and ends."""
+    """Let another rank's value [stand in](replacements.md#results-that-affect-the-training) for a missing one in a
+    framework's collectives, whose results are then inexact."""
     may_lose: tuple[str, ...] = ()
-    """Variables and buffers that the training doesn't need, as a refusal names them; `*` is all. Any other one that
-    [a failure would lose](replacements.md#variables-that-a-failure-would-lose) ends the job when it is first seen."""
+    """Variables and buffers that [a failure may lose](replacements.md#variables-that-a-failure-would-lose), as a
+    refusal names them; `*` is all."""
     recheck: Annotated[float, Field(ge=0, le=1)] = 0.01
-    """Share of batches that a second worker recomputes, to detect [silent data
-    corruption](guarantees.md#silent-data-corruption). Unless you set it, it applies only on CPUs, with several
-    workers and exact numerics, and not to a framework's unedited script that has a worker for each rank. There and
-    on GPUs, at most a new worker's first step is checked."""
+    """Share of batches that a second worker recomputes, to detect
+    [silent data corruption](guarantees.md#silent-data-corruption). The default applies only on CPUs, and not to a
+    framework's unedited script."""
     bind: str = "127.0.0.1"
     """Address on which this node listens. Unless you set it, a job with several hosts
     [chooses one](running.md#which-network-the-workers-use)."""

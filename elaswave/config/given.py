@@ -2,7 +2,7 @@
 
 ## Environment variables
 
-These are for what must be known before a config is read. Set them for `torchrun` or `elaswave`, on every node.
+Set these for `torchrun` or `elaswave`, on every node.
 
 - `ELASWAVE_SECRET`: the job's [secret](guarantees.md#security), at least 16 bytes. By default it is in
   `ELASWAVE_SECRET_FILE`, `~/.config/elaswave/secret`, which is made on first use.
@@ -18,11 +18,10 @@ These are for what must be known before a config is read. Set them for `torchrun
   the number at the start.
 - `ELASWAVE_WORKERS_PER_NODE`: in place of `--nproc-per-node`, if torchrun is not started by its command line.
 - `ELASWAVE_MAY_DIFFER`: arguments that [may differ](running.md#checks-before-joining) between workers, such as
-  `--tag,--shard-dir`; `script` for the script itself, `contents` for files that have changed since a checkpoint,
+  `--tag,--shard-dir`; also `script`, `optimizer` and `contents` for a [resume](checkpoints.md#resuming), and
   `rounding` for workers that round differently.
-- `ELASWAVE_OWN_PROCESSES=1`: an [unedited script](unedited.md) restarts as a whole, whatever framework it uses.
-- `ELASWAVE_FALLBACK=0`: without that variable, a script that would [fall back](unedited.md#falling-back) to restarts
-  ends with an error.
+- `ELASWAVE_OWN_PROCESSES=1`: an [unedited script](unedited.md) restarts as a whole.
+- `ELASWAVE_FALLBACK=0`: a script that would [fall back](unedited.md#falling-back) ends with an error.
 - `ELASWAVE_RESUME_ARGS`: the arguments with which such a script [resumes](unedited.md#resuming); `--resume-args`
   overrides it.
 - `ELASWAVE_RESUME_CHECK=0`: such a script may restart [without loading its
@@ -42,10 +41,8 @@ ElasWave also follows `OMP_NUM_THREADS` (`elaswave run` sets 1, as torchrun does
 
 - `ELASWAVE_RUN_FOLDER`: the folder of this run.
 - `ELASWAVE_SPARE`: `1` in a process that was started as a standby.
-- `RANK`, `LOCAL_RANK`, `WORLD_SIZE`: as at the start; `job.rank` and `job.size` are current. An elastic framework must
-  not find `LOCAL_RANK`, as it would make a process group. So only an unedited script's own code sees it, and no
-  installed library or child process. `RANK` and `LOCAL_RANK` become 0 in a worker that becomes the main one. With
-  torchrun's `--virtual-local-rank`, `LOCAL_RANK` is always 0.
+- `RANK`, `LOCAL_RANK`, `WORLD_SIZE`: as at the start, but both ranks become 0 in a worker that becomes the main one.
+  Installed libraries and child processes don't see `LOCAL_RANK`, as they would make a process group.
 
 Agents set all other `ELASWAVE_` variables. Remove `ELASWAVE_NODE_SOCKET` for a child process that must not join the
 job.

@@ -284,12 +284,12 @@ class Training(Section):
     bits in place of 64, with half the GPU memory and traffic. `fast`: float32 accumulation, and any GPU kernels."""
     clip_norm: Annotated[float, Field(ge=0)] = 1.0
     """Largest gradient norm of a pipeline; 0 disables clipping. A script's own optimizer is clipped only if this is
-    given, or if the run that it resumes was clipped."""
+    given."""
     precision: Precision = Precision.FP32
     """Compute precision: `fp32` or `bf16`."""
     denormals: Denormals = Denormals.AUTO
     """`flush` sets denormal numbers to zero, as some CPUs are slow with them; `keep` does not. `auto` is `flush` in a
-    new run; a resumed run follows its checkpoint, which means `keep` if that predates this setting."""
+    new run, and a resumed run follows its checkpoint."""
     activation_checkpointing: bool = False
     """Keep only the inputs of layers, and recompute other activations in the backward pass."""
     compile: bool = False

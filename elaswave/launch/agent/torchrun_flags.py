@@ -7,17 +7,15 @@ and calls that function with what it has made of them and of its config.
 
 With `--rdzv-backend=elaswave`, torchrun's options have these meanings:
 
-- `--rdzv-endpoint=HOST:PORT,HOST:PORT`: where nodes connect. With several hosts, any of them may fail. A single node
-  needs none, or takes port 0 for a free one.
+- `--rdzv-endpoint=HOST:PORT,HOST:PORT`: where nodes connect. A single node needs none.
 - `--master-addr=HOST --master-port=PORT`: the endpoint of several nodes, if there is no other. The job survives that
   host, but no node can join without it.
 - `--node-rank=N`: the node's place among the first ranks, if N is below MIN and still free.
-- `--standalone`: one node on a free port. The job keeps ElasWave's backend and its `--rdzv-id`.
-- `--nnodes=MIN:MAX`: the job begins with MIN nodes and never has more than MAX; default 1. A node is one torchrun.
+- `--standalone`: one node on a free port.
+- `--nnodes=MIN:MAX`: the job begins with MIN nodes and never has more than MAX; default 1.
 - `--nproc-per-node=N`: workers of this node.
 - `--max-restarts=N`: how often each worker can be replaced. torchrun's default is 0: never.
-- `--rdzv-id=NAME`: names the job and its run folder. Jobs with different names never connect. Without it, a single node
-  names its folder after the script, or after the config's `run.name` or file; with several nodes the name is `none`.
+- `--rdzv-id=NAME`: names the job and its run folder. Jobs with different names never connect.
 - `--rdzv-conf=KEY=VALUE,...`: settings of [`[elasticity]`](#elasticity) for this node.
 - `--virtual-local-rank`: each worker sees one GPU, and a standby gets that of the worker that it replaces. With
   `--no-python` there is no standby then.
@@ -28,16 +26,11 @@ With `--rdzv-backend=elaswave`, torchrun's options have these meanings:
 - `--shutdown-timeout=S`: raises `elasticity.leave_timeout_s`, unless you set that.
 - `--signals-to-handle=SIGUSR2,...`: further signals that [stop the job](running.md#stop) as SIGTERM does.
 
-torchrun also reads each option from a variable, such as `PET_RDZV_BACKEND=elaswave`. So a command that a platform
-writes for you, as SageMaker does, needs only that variable and `PET_MAX_RESTARTS`. torchrun warns that it ignores
+torchrun also reads each option from a variable, such as `PET_RDZV_BACKEND=elaswave`. It warns that it ignores
 `--master-addr` and `--node-rank` with this backend, but ElasWave reads them.
 
-Without the backend, each process would train a copy of its own. So `ew.join`, the elastic classes and `elaswave.train`
-refuse a `WORLD_SIZE` above 1 from any other launcher, and print the right command. To train separate copies on purpose,
-remove that variable. A single process trains, but has no run folder.
-
-A start ends with an error within seconds if the port belongs to another program, to a full job, or to a job with
-another secret or name. The message names that process if possible, and the running job is not affected.
+Without the backend, ElasWave refuses a `WORLD_SIZE` above 1, as each process would train a copy of its own. To train
+separate copies on purpose, remove that variable.
 """
 
 import argparse
