@@ -21,7 +21,7 @@ from elaswave.handles import PipelineJob
 from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, with_launcher_settings
 from elaswave.launch.worker import successor
 from elaswave.launch.write_sandbox.entry import sandbox_if_successor
-from elaswave.reports.sinks import Logger
+from elaswave.reports.trackers import Logger
 from elaswave.run.events import Recorder
 from elaswave.script.loop.checkpoints.position import position_for_script
 from elaswave.script.loop.main_worker.main_tasks import main_tasks

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from elaswave.base.grouping import grouped
 
@@ -15,6 +16,7 @@ class ViewMember:
     node_id: str  # of the agent that started the process
     host_id: str  # machine (`MACHINE_DIGITS` digits) and network namespace: workers with equal ids can share memory
     pid: int
+    joined_epoch: int = field(default=0, compare=False)  # of the view that has added it; 0 in the first one
     address: Mapping[str, object] = field(default_factory=dict, compare=False)  # where others reach it
 
 
@@ -82,6 +84,10 @@ class View:
 
     def ranks(self) -> tuple[int, ...]:
         return tuple([member.rank for member in self.members])
+
+    def oldest(self) -> ViewMember:
+        """Return the member that has been one for longest; it stays the oldest until it is gone."""
+        return min(self.members, key=attrgetter("joined_epoch", "rank"))
 
     def ranks_by_worker(self) -> dict[str, int]:
         return {member.worker_id: member.rank for member in self.members}

@@ -32,7 +32,7 @@ from elaswave.launch.command import Command, may_differ, short_path
 from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Resumed
-from elaswave.run.events import Recorder
+from elaswave.run.events import Kind, Recorder
 from elaswave.run.run_folder import first_run_folder, parent_of_runs, utc_stamp
 from elaswave.state.checkpoint import folders, migrate, pruning
 from elaswave.state.checkpoint.damage import report_damage
@@ -107,7 +107,9 @@ class Checkpoints(CheckpointWriter):
         """Record the checkpoint that the run resumes from."""
         self.origin = folder
         self.origin_step = step
-        if folders.run_of(folder) != self.run:  # otherwise it has only gone back
+        run = folders.run_of(folder)
+        self._recorder.track(Kind.CHECKPOINT, step=step, path=str(folder), run=run)
+        if run != self.run:  # otherwise it has only gone back
             self._recorder.emit(Resumed, step=step, path=str(folder))
 
     def note_structure(self, digest: str) -> None:

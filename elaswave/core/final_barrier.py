@@ -17,16 +17,16 @@ class FinalBarrier:
     def __init__(self, member: MemberCore) -> None:
         """Prepare the barrier after the last step, where workers compare step numbers to detect one that left early."""
         self._member = member
-        self._attempted_step = 0  # the step that the script is in; 0 outside of an attempt
+        self.attempted_step = 0  # the step that the script is in; 0 outside of an attempt
         self._epoch = -1
         # By peer: the buffer for its last step's number, and the pending receive into it.
         self._last_steps: dict[int, tuple[torch.Tensor, PendingMessage]] = {}
 
     def enter_step(self, step: int) -> None:
-        self._attempted_step = step
+        self.attempted_step = step
 
     def leave_step(self) -> None:
-        self._attempted_step = 0
+        self.attempted_step = 0
 
     def wait_for_all(self) -> None:
         """Tell the others that this member has finished its steps, and wait until all have."""
@@ -42,7 +42,7 @@ class FinalBarrier:
     def check_not_crossed(self, peers: Iterable[str]) -> None:
         """Raise LaunchError if one of the `peers` that this worker waits for in a step has left the loop."""
         member = self._member
-        if self._attempted_step != member.step + 1 or member.view is None:  # this worker is not within a step
+        if self.attempted_step != member.step + 1 or member.view is None:  # this worker is not within a step
             return
         world = member.world()
         for peer, worker_id in enumerate(world.members):

@@ -1,7 +1,7 @@
 """The interface between the core and whatever looks after a script's own code in and after a loop over attempts."""
 
 from collections.abc import Callable, Mapping
-from typing import IO
+from typing import IO, Any
 
 
 class LoopBody:
@@ -29,6 +29,9 @@ class LoopBody:
 
     def reach_update(self) -> None:
         """Note that the script calls the optimizer's `step()`."""
+
+    def note_logged(self, step: int, values: Mapping[str, Any]) -> None:
+        """Note what the script has logged, which the trackers of other workers need."""
 
     def needs_collecting(self) -> bool:
         """Note that the script asks for all weights; false if all workers have gathered them in a recovery."""

@@ -330,7 +330,10 @@ class Member(MemberCore):
         self.recorder.identity.update(**fields, worker_id=self.client.worker_id, pid=os.getpid())
 
     def log_values(self, values: Mapping[str, float]) -> None:
-        self.recorder.emit(Metrics, step=self.step, values=values)
+        """Record a script's numbers for the step that it is attempting, or else for the last committed one."""
+        step = self.finish_line.attempted_step or self.step
+        self.recorder.emit(Metrics, step=step, values=values)
+        self.body.note_logged(step, values)
 
     def _on_view(self, view: View) -> None:
         """Store a new membership of the job (a view), and interrupt the current step if the view invalidates it."""

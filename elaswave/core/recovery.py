@@ -30,7 +30,7 @@ from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
 from elaswave.run.event_fields import Recovered, RecoveryFields
-from elaswave.run.events import Phase
+from elaswave.run.events import Kind, Phase
 from elaswave.run.telling import tell_warning
 
 LOST = "lost"  # the cause of a recovery that has interrupted a step
@@ -109,6 +109,8 @@ def _enter_view(
         is_same_view = target is not None and target.epoch == member.entered_epoch
         view = target or _next_view(member)  # without a round: all follow the same chain of views
         member.views.enter(view)
+        # Before the recovery commits a step, which the last writer of the trackers may not have lived to see.
+        member.recorder.track(Kind.VIEW, step=member.step, is_oldest=view.oldest().worker_id == member.client.worker_id)
     with member.phase(Phase.PLAN, phases_s):  # before any link exists, as the plan says which groups are needed
         groups = engine.make_plan(recovery.before, view)
     with member.phase(Phase.RELINK, phases_s):

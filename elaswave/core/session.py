@@ -13,16 +13,8 @@ from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 from elaswave.launch.worker import exit_report, foreign_launcher
 from elaswave.reports import sinks as extras
-from elaswave.reports.sinks import (
-    BackgroundSink,
-    CallbackSink,
-    DetailFilter,
-    Logger,
-    LoggerSink,
-    OpenTelemetry,
-    SafeSink,
-    TensorBoard,
-)
+from elaswave.reports.sinks import BackgroundSink, CallbackSink, DetailFilter, OpenTelemetry, SafeSink
+from elaswave.reports.trackers import Logger, LoggerSink, TensorBoard
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.run_folder import CONFIG_FILE, FIRST_RUN_FOLDER, LATER_TRAINING, RUN_FOLDER_VARIABLE, write_config
@@ -84,7 +76,8 @@ def open_recorder(
     extras.check_packages(config)
     all_loggers = [*loggers, *(import_named("run.loggers", name, ()) for name in config.run.loggers)]
     all_callbacks = [*callbacks, *(import_named("run.callbacks", name, ())() for name in config.run.callbacks)]
-    sinks: list[Sink] = [*map(SafeSink, map(LoggerSink, all_loggers)), *map(SafeSink, map(CallbackSink, all_callbacks))]
+    trackers: list[Sink] = [*map(SafeSink, map(LoggerSink, all_loggers))]
+    sinks: list[Sink] = [*map(SafeSink, map(CallbackSink, all_callbacks))]
     folder = os.environ.get(RUN_FOLDER_VARIABLE)
     worker_id = os.environ.get("ELASWAVE_WORKER_ID") or f"{os.getpid():012x}"
     if folder:
@@ -93,7 +86,7 @@ def open_recorder(
             with contextlib.suppress(OSError):  # a full disk must not end the training
                 write_config(Path(folder), config.model_dump(mode="json"))
         if config.run.tensorboard:
-            sinks.append(BackgroundSink(SafeSink(TensorBoard(folder))))
+            trackers.append(BackgroundSink(SafeSink(TensorBoard(folder))))
     if config.run.opentelemetry:
         sinks.append(SafeSink(OpenTelemetry(Path(folder).name if folder else config.run.name)))
     if config.run.progress and not is_followed():
@@ -102,4 +95,4 @@ def open_recorder(
         knows_steps = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
         total_steps = config.training.steps if knows_steps else 0
         sinks.append(PlainProgress(total_steps, samples_per_step=config.training.train_batch_size))
-    return Recorder(tuple(sinks), {"worker_id": worker_id, "pid": os.getpid()})
+    return Recorder(tuple(sinks), {"worker_id": worker_id, "pid": os.getpid()}, trackers=tuple(trackers))

@@ -1,27 +1,24 @@
-"""Sinks of a worker's events beside its file: loggers, callbacks, TensorBoard and OpenTelemetry; and filters."""
+"""Sinks of a worker's events beside its file and its `trackers`: callbacks and OpenTelemetry; and filters."""
 
 import importlib.util
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
-from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from collections.abc import Mapping
+from typing import Any
 
 from elaswave.base.background_writes import background
 from elaswave.base.log import log
 from elaswave.config import Config
 from elaswave.errors import ConfigError
 from elaswave.run.event_files import WAITING_MAX
-from elaswave.run.event_reading import RawEvent, as_number
+from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import PHASES, Kind, Sink
 
 REQUIRED_MODULES = {
     "tensorboard": "tensorboard",
     "opentelemetry": "opentelemetry.exporter.otlp.proto.http",
 }  # by key of `[run]`
-LOGGED_FIELDS = ("loss", "lr", "norm", "step_s", "energy_j")  # fields of a committed step that loggers get, if present
-SCRIPT_GROUP = "logged/"  # before the names of a script's numbers, where they have to be told from ours
 
 
 def check_packages(config: Config) -> None:
@@ -97,56 +94,6 @@ class LoggingWorker:
         return event.get("rank") == self._lowest_rank
 
 
-@runtime_checkable
-class Logger(Protocol):
-    """The interface of a dashboard's logger, such as a run of `wandb`; may also have `finish()`."""
-
-    def log(self, data: dict[str, Any], step: int | None = None) -> Any: ...
-
-
-job_loggers = list[object]()
-"""The loggers that this process was given, or has created. Another worker has its own, so a failure loses none."""
-
-
-class LoggerSink:
-    """Passes the numbers of every committed step to a logger, on one worker of the job.
-
-    Only that worker calls a function that creates the logger, so that no other one opens the dashboard.
-    """
-
-    def __init__(self, logger: Logger | Callable[[], Any]) -> None:
-        """Take a logger, or a function that creates one when it is first needed."""
-        # A logger's class has `log`, too, but must be called like any other factory.
-        ready = isinstance(logger, Logger) and not isinstance(logger, type)
-        self._create_logger: Callable[[], Any] = (lambda: logger) if ready else logger  # type: ignore[assignment]
-        if ready:
-            job_loggers.append(logger)
-        self._logging_worker = LoggingWorker()
-        self._logger: Any = None
-
-    def emit(self, event: RawEvent) -> None:
-        """Log a step's numbers or the script's metrics, if this worker logs for the job.
-
-        The logger is created when it is first needed.
-        """
-        if not self._logging_worker.is_writer_of(event):
-            return
-        if event["kind"] == Kind.STEP_COMMITTED:
-            values = {name: event[name] for name in LOGGED_FIELDS if event.get(name) is not None}
-        elif event["kind"] == Kind.METRICS:
-            values = {SCRIPT_GROUP * (name in LOGGED_FIELDS) + name: value for name, value in event["values"].items()}
-        else:
-            return
-        if self._logger is None:
-            self._logger = self._create_logger()
-            job_loggers.append(self._logger)
-        self._logger.log(values, step=event["step"])
-
-    def close(self) -> None:
-        if finish := getattr(self._logger, "finish", None):
-            finish()
-
-
 class CallbackSink:
     """Calls methods named after events, such as `on_step_committed(event)` or `on_recovery(event)`, on every worker."""
 
@@ -159,59 +106,6 @@ class CallbackSink:
 
     def close(self) -> None:
         """Do nothing."""
-
-
-TENSORBOARD_FOLDER = "tensorboard"
-
-
-class TensorBoard:
-    """Writes losses, rates, recoveries and numbers of the script into the run folder, on one worker of the job.
-
-    TensorBoard never returns to an older file, so a worker starts a new one each time it becomes the one that writes.
-    """
-
-    def __init__(self, run_folder: str | Path) -> None:
-        """Prepare to write into the run folder; the file is opened with the first scalar."""
-        from torch.utils.tensorboard import SummaryWriter
-
-        self._open_writer = lambda: SummaryWriter(str(Path(run_folder) / TENSORBOARD_FOLDER))
-        self._logging_worker = LoggingWorker()
-        self._writer: Any = None
-
-    def emit(self, event: RawEvent) -> None:
-        """Write an event's scalars if this worker logs for the job; otherwise close this worker's file."""
-        if not self._logging_worker.is_writer_of(event):
-            self.close()
-            return
-        scalars = _scalars(event)
-        if not scalars:
-            return
-        if self._writer is None:
-            self._writer = self._open_writer()
-        for name, value in scalars.items():
-            self._writer.add_scalar(name, value, event["step"], walltime=event["t"])
-
-    def close(self) -> None:
-        if self._writer is not None:
-            self._writer.close()
-            self._writer = None
-
-
-def _scalars(event: RawEvent) -> dict[str, float]:
-    """Return an event's scalars by name; the part before the slash is their group in TensorBoard."""
-    kind = event.get("kind")
-    if kind == Kind.STEP_COMMITTED:
-        scalars = {f"train/{name}": as_number(event.get(name)) for name in ("loss", "norm", "lr", "step_s")}
-        seconds = as_number(event.get("step_s"))
-        tokens = as_number(event.get("tokens"))
-        scalars["train/tokens_per_s"] = tokens / seconds if seconds and tokens else None
-    elif kind == Kind.RECOVERY and event.get("lost"):
-        scalars = {f"recovery/{name}_s": as_number(value) for name, value in event["phases_s"].items()}
-    elif kind == Kind.METRICS:
-        scalars = {SCRIPT_GROUP + name: as_number(value) for name, value in event["values"].items()}
-    else:
-        return {}
-    return {name: value for name, value in scalars.items() if value is not None}
 
 
 class OpenTelemetry:

@@ -128,10 +128,16 @@ class Recorder:
     """Adds the time and `identity`, such as rank and process id, to events, and passes them to the sinks in order."""
 
     def __init__(
-        self, sinks: tuple[Sink, ...] = (), identity: Mapping[str, Any] | None = None, clock: Clock = EVENT_CLOCK
+        self,
+        sinks: tuple[Sink, ...] = (),
+        identity: Mapping[str, Any] | None = None,
+        clock: Clock = EVENT_CLOCK,
+        *,
+        trackers: tuple[Sink, ...] = (),
     ) -> None:
-        """Prepare to pass events to `sinks`, each with the fields of `identity` and the time of `clock`."""
-        self._sinks = sinks
+        """Prepare to pass events to `sinks` and `trackers`, with the fields of `identity` and the time of `clock`."""
+        self._sinks = (*trackers, *sinks)
+        self._trackers = trackers
         self.identity: dict[str, Any] = dict(identity or {})
         self.clock = clock
         self._deferred = list[Callable[[], None]]()
@@ -157,6 +163,11 @@ class Recorder:
         for sink in self._sinks:
             sink.emit(event)
         return event
+
+    def track(self, kind: Kind, **fields: Any) -> None:
+        """Tell only the trackers something that this worker doesn't record; `reports.trackers` lists what they need."""
+        for tracker in self._trackers:
+            tracker.emit({"t": self.clock.wall(), "kind": str(kind), **fields})
 
     def close(self) -> None:
         self.flush_deferred()

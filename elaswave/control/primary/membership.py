@@ -276,7 +276,7 @@ def _view_after(old: View, state: MembershipState, changes: Changes) -> View:
     ]
     free = vacancies_after(state, staying)
     ranks = assign_ranks(changes.joiners, free, staying)
-    joined = [_member(ranks[worker.worker_id], node, worker) for node, worker in changes.joiners]
+    joined = [_member(ranks[worker.worker_id], node, worker, state.next_epoch) for node, worker in changes.joiners]
     left = {worker_id for worker_id, status in changes.statuses.items() if status in PLANNED_ENDS}
     filled_ranks = set(ranks.values())
     still_free = [vacancy for vacancy in free if vacancy.rank not in filled_ranks]
@@ -308,7 +308,7 @@ def _main_change_reason(main: str, members: Sequence[ViewMember]) -> str:
     return "the main worker's successor starts on another node" if main else "the main worker gets no successor"
 
 
-def _member(rank: int, node: NodeState, worker: WorkerRecord) -> ViewMember:
+def _member(rank: int, node: NodeState, worker: WorkerRecord, joined_epoch: int = 0) -> ViewMember:
     """Return a worker's entry in a membership view, with this rank."""
     return ViewMember(
         rank=rank,
@@ -316,6 +316,7 @@ def _member(rank: int, node: NodeState, worker: WorkerRecord) -> ViewMember:
         node_id=node.entry.node_id,
         host_id=node.entry.host_id,
         pid=worker.pid,
+        joined_epoch=joined_epoch,
         address=worker.join.address,
     )
 

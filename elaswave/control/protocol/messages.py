@@ -18,7 +18,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.codec import from_json, to_json, validator_of
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
-VERSION = 14  # both ends of a connection must have the same version
+VERSION = 15  # both ends of a connection must have the same version
 NO_EPOCH = -1  # stands for the epoch of a view where there is none, or none is known
 
 _ID = re.compile(r"[0-9a-f]{12}")

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from elaswave.base import omissions
-from elaswave.communicator.reports import gather_json
+from elaswave.communicator.reports import Summary, exchange, gather_json
 from elaswave.core import ending
 from elaswave.core.loop_body import LoopBody
 from elaswave.core.main_worker import restart_with_main_worker, try_restart
@@ -32,10 +32,13 @@ from elaswave.launch import mailbox
 from elaswave.launch.mailbox import MainWork
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
+from elaswave.run.event_reading import as_number
+from elaswave.run.events import Kind
 from elaswave.script.variables.losses import ALL, LACKED, Loss, Suspects, refuse
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import states
 
+Logged = list[tuple[int, dict[str, float]]]  # steps, each with numbers that a script has logged for it
 VARIABLES_FILE = "variables.pt"  # in a checkpoint
 NOT_STORED = "the checkpoint lacks the script's own variables, so a resume from it needs elasticity.may_lose"
 NOT_READ = "the script's own variables can't be read from the checkpoint"
@@ -58,6 +61,14 @@ def _main_values_for(state: dict[str, Any], source: Progress) -> dict[str, Any]:
     If that was the main worker, its variables have these values, so none is marked as still to be set.
     """
     return state | {"paths": []} if state and source.was_main else state
+
+
+def _first_logged(by_member: list[Logged]) -> Logged:
+    """Merge what members have logged; of several numbers with one name and step, that of the lowest rank counts."""
+    merged = dict[int, dict[str, float]]()
+    for step, values in chain.from_iterable(by_member):
+        merged[step] = values | merged.get(step, {})
+    return sorted(merged.items())
 
 
 class ScriptEnd(LoopBody):
@@ -94,6 +105,7 @@ class ScriptBody(ScriptEnd):
         self._due_save: Callable[[], None] | None = None
         self._earlier_of_main = dict[str, Any]()  # the main worker's values before the body that has left the loop
         self._losses: tuple[list[str], list[str]] = [], []  # see `Variables.losses_in`
+        self._logged = Logged()  # since the last meeting
         self._has_collected_ahead = False
         self._may_change_members = False
         self._has_ended = False  # the training
@@ -133,6 +145,9 @@ class ScriptBody(ScriptEnd):
             self._variables.go_forward((step, Place.UPDATE))
             self._take_over_as_main()
         self._variables.take((step if self.is_repeating else step + 1, Place.UPDATE))
+
+    def note_logged(self, step: int, values: Mapping[str, Any]) -> None:
+        self._logged.append((step, {name: value for name, value in values.items() if as_number(value) is not None}))
 
     def needs_collecting(self) -> bool:
         self._note(collects=True)
@@ -204,7 +219,7 @@ class ScriptBody(ScriptEnd):
         return not (may_change_members and change_members(member))
 
     def _meet(self) -> None:
-        """Wait until all have finished the last step's body, and learn the main worker's values. Collective."""
+        """Wait until all have finished the last step's body, and learn what they have set and logged. Collective."""
         member = self._member
         of_main = self._variables.of_main
         if self._progress.left_in == member.step:
@@ -213,7 +228,13 @@ class ScriptBody(ScriptEnd):
         gather = partial(gather_json, member.world())
         changed_values = of_main.report()
         own_suspects = large_values.report(Suspects(of_main.too_large)) if member.size > 1 else None
-        reports, suspects, losses = zip(*gather([changed_values, own_suspects, self._losses]), strict=True)
+        rows, summaries = exchange(
+            member.world(), [changed_values, own_suspects, self._losses], logged=Summary(self._logged, _first_logged)
+        )
+        reports, suspects, losses = zip(*rows, strict=True)
+        self._logged = []
+        for step, values in summaries["logged"]:
+            member.recorder.track(Kind.METRICS, step=step, values=values)
         of_main.learn(reports[member.world().members.index(main_id(member))])
         self._note(met=member.step)
         self._has_collected_ahead = False

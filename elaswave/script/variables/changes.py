@@ -20,7 +20,7 @@ from elaswave.communicator.reports import gather_json, gather_rows
 from elaswave.config import ScriptState
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.status import this_worker
-from elaswave.reports.sinks import job_loggers
+from elaswave.reports.trackers import job_loggers
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values

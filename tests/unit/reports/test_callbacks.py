@@ -8,12 +8,14 @@ import numpy as np
 import pytest
 import torch
 
+from elaswave.core.loop_body import LoopBody
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.handles import Attempt
 from elaswave.errors import ConfigError
-from elaswave.reports.sinks import CallbackSink, LoggerSink, SafeSink
+from elaswave.reports.sinks import CallbackSink, SafeSink
+from elaswave.reports.trackers import LoggerSink
 from elaswave.run.event_fields import Commit, Metrics, Recovered
-from elaswave.run.events import Recorder
+from elaswave.run.events import Kind, Recorder
 
 
 class Dashboard:
@@ -46,15 +48,25 @@ def commit(recorder, step):
 
 def test_a_dashboard_is_opened_where_there_is_something_to_tell():
     made = []
-    recorder = Recorder((LoggerSink(lambda: made.append(Dashboard()) or made[0]),), {"rank": 1})
+    recorder = Recorder(trackers=(LoggerSink(lambda: made.append(Dashboard()) or made[0]),))
+    recorder.track(Kind.VIEW, step=0, is_oldest=False)
     commit(recorder, 1)
     assert not made
-    recorder.emit(Recovered, lost=[0], lowest_rank=1, step=1)
+    recorder.track(Kind.VIEW, step=1, is_oldest=True)
     commit(recorder, 2)
     recorder.emit(Metrics, step=2, values={"accuracy": 0.9})
     recorder.close()
     assert made[0].rows == [(2, {"loss": 0.5, "lr": 0.1}), (2, {"accuracy": 0.9})]
     assert made[0].finished
+
+
+def test_a_logger_gets_the_auxiliary_losses_apart_and_the_tokens():
+    dashboard = Dashboard()
+    recorder = Recorder(trackers=(LoggerSink(dashboard),))
+    recorder.track(Kind.VIEW, step=0, is_oldest=True)
+    recorder.emit(Commit, step=1, loss=3.0, auxiliary={"z_loss": 0.25}, tokens=8, total_tokens=8, step_s=0.5)
+    values = {"loss": 3.0, "main_loss": 2.75, "z_loss": 0.25, "total_tokens": 8, "step_s": 0.5, "tokens_per_s": 16.0}
+    assert dashboard.rows == [(1, values)]
 
 
 def test_a_callback_that_fails_is_left_out(capsys):
@@ -70,8 +82,11 @@ def test_a_callback_that_fails_is_left_out(capsys):
 def logged(**values):
     """Return the rows that a logger gets, and the event, if a pipeline's script logs these values in step 3."""
     dashboard, events = Dashboard(), []
-    recorder = Recorder((LoggerSink(dashboard), SimpleNamespace(emit=events.append)), {"rank": 0, "pid": 1})
-    member = SimpleNamespace(recorder=recorder, step=3)
+    recorder = Recorder(
+        (SimpleNamespace(emit=events.append),), {"rank": 0, "pid": 1}, trackers=(LoggerSink(dashboard),)
+    )
+    recorder.track(Kind.VIEW, step=0, is_oldest=True)
+    member = SimpleNamespace(recorder=recorder, step=3, finish_line=SimpleNamespace(attempted_step=0), body=LoopBody())
     member.log_values = partial(Member.log_values, member)
     Attempt.log(SimpleNamespace(_engine=SimpleNamespace(member=member)), **values)
     return dashboard.rows, events[0]

@@ -10,38 +10,34 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.reports import sinks
-from elaswave.reports.sinks import TENSORBOARD_FOLDER, BackgroundSink, OpenTelemetry, SafeSink, TensorBoard
+from elaswave.reports.sinks import BackgroundSink, OpenTelemetry, SafeSink
+from elaswave.reports.trackers import TENSORBOARD_FOLDER, TensorBoard
 
 
 def events_of(run: MadeUpRun, rank: int):
     return [e for e in run.events if e.get("rank") == rank and e["kind"] not in ("fault", "death")]
 
 
-def test_tensorboard_has_every_step_once_although_the_logging_worker_died(tmp_path):
-    run = MadeUpRun(steps=20, kills=[Kill(rank=0, step=8)])
-    for rank in (0, 1, 2):
+@pytest.mark.parametrize("last_written", [3, 7])
+def test_tensorboard_has_every_step_once_wherever_its_writer_has_died(last_written, tmp_path):
+    def events(steps):
+        for step in steps:
+            yield {"t": 1.0, "kind": "step_committed", "step": step, "loss": 0.5}
+            yield {"t": 1.0, "kind": "metrics", "step": step, "values": {"accuracy": 0.5, "text": "no number"}}
+
+    def view(step, *, is_oldest):
+        return {"kind": "view", "step": step, "is_oldest": is_oldest}
+
+    first = [view(0, is_oldest=True), *events(range(1, last_written + 1))]
+    second = [view(2, is_oldest=False), *events(range(3, 8)), view(7, is_oldest=True), *events([8])]
+    for of_worker in (first, second):
         sink = BackgroundSink(TensorBoard(tmp_path))
-        for event in events_of(run, rank):
+        for event in of_worker:
             sink.emit(event)
-        if rank in run.holders:
-            sink.emit({"t": run.now, "kind": "metrics", "rank": rank, "step": 20, "values": {"accuracy": 0.5}})
         sink.close()
-    curves = EventAccumulator(str(tmp_path / TENSORBOARD_FOLDER))
-    curves.Reload()
-    assert [scalar.step for scalar in curves.Scalars("train/loss")] == list(range(1, 21))
-    assert [scalar.value for scalar in curves.Scalars("logged/accuracy")] == [0.5]
-    assert curves.Scalars("recovery/detect_s")[0].value == pytest.approx(0.01)
-
-
-def test_a_worker_that_logs_again_begins_a_new_file(tmp_path):
-    run, sink = MadeUpRun(steps=3), TensorBoard(tmp_path)
-    steps = [event for event in events_of(run, 1) if event["kind"] == "step_committed"]
-    for event, lowest in zip(steps, (1, 0, 1), strict=True):
-        sink.emit({"t": run.now, "kind": "recovery", "rank": 1, "lowest_rank": lowest, "lost": []})
-        before = len(list((tmp_path / TENSORBOARD_FOLDER).glob("*")))
-        sink.emit(event)
-        assert len(list((tmp_path / TENSORBOARD_FOLDER).glob("*"))) == before + (lowest == 1)
-    sink.close()
+    curves = EventAccumulator(str(tmp_path / TENSORBOARD_FOLDER)).Reload()
+    steps = {tag: [scalar.step for scalar in curves.Scalars(tag)] for tag in curves.Tags()["scalars"]}
+    assert steps == {"train/loss": [*range(1, 9)], "logged/accuracy": [*range(1, 9)]}
 
 
 @pytest.mark.parametrize(
