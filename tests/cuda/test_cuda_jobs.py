@@ -92,6 +92,17 @@ def test_the_stages_of_a_pipeline_move_between_gpus(model, folder):
     assert run.workers_at_end == 2
 
 
+def test_a_standby_takes_its_position_in_two_stages_with_tensor_and_expert_parallelism(folder):
+    """A group's communicator works beside the pipeline's, also from autograd's thread."""
+    expected = train(folder, "healthy", "pipeline 1 groups", imports=TRANSFORMERS)
+    options = {"workers": 4, "machine": {"gpus": 4}, "imports": TRANSFORMERS}
+    run = train(folder, "killed", "pipeline 2 groups", kill_at=KILL_AT, spares=1, **options)
+    run.check_same_bits(expected)
+    assert {commit["collectives"] for commit in run.commits if commit["step"] in (KILL_AT - 1, STEPS)} == {"nccl"}
+    assert run.gpus_used == [0, 1, 1, 2, 3]
+    assert run.workers_at_end == 4
+
+
 @pytest.mark.parametrize("kind", ["groups", "stages"])
 def test_no_activation_passes_through_the_host_once_nccl_has_formed(kind, folder):
     """A step's snapshots, digests and numbers go there, but all of them together are smaller than an activation."""

@@ -90,10 +90,11 @@ def test_growth_compares_each_size_with_the_usual_one(bench):
     assert len(targets) == 9
 
 
-def test_overhead_trains_the_same_in_loops_and_in_deepspeed(bench):
+def test_overhead_trains_the_same_in_loops_in_groups_and_in_deepspeed(bench):
     loops = [f"{name}, loop, {model}" for model in ("ResNet", "transformer") for name in ("elaswave fast", "torch DDP")]
     names = [*loops, "elaswave exact, loop, sharded transformer", "torch FSDP2, sharded transformer"]
     names += ["torch DDP", "deepspeed ZeRO-1", "deepspeed pipeline"]
+    names += ["elaswave exact, tensor", "torch TP", "torch TP with loss parallelism"]
     words = f"overhead --repetitions 1 --steps 1 --config small.toml --contenders {shlex.join(names)}"
     batches = "trainers.DataLoader = lambda data, _, make=trainers.DataLoader: make(data, 2)"
     assert [*bench(words, batches)[0]] == names  # it refuses losses that differ

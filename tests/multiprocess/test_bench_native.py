@@ -72,8 +72,9 @@ def test_model_parallel_groups_are_recorded_with_their_activations(capsys: pytes
         ("--model 8B --ep 2", "needs a model with experts"),
         ("--model 30B-A3B --tp 2", "be a multiple of --tp"),
         ("--model 8B --cp 2 --whole", "leave out --trainer and --whole"),
-        ("--stages 3", "must divide --workers, --per-node and the 32 layers"),
-        ("--model 8B --stages 2 --whole", "without experts, --tp"),
+        ("--stages 3", "must divide the 6 workers or groups, and the 32 layers"),
+        ("--model 8x7B --stages 2 --ep 8 --workers 16 --per-node 4", "a group is on one host"),
+        ("--model 8B --stages 2 --whole", "without --cp, --trainer and --whole"),
         ("--model 8B --stages 2", "with --recompute none"),
     ],
 )

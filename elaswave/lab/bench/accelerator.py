@@ -27,6 +27,7 @@ from elaswave.lab.bench.harness.result import (
 )
 from elaswave.lab.bench.parts.accelerator_checks import (
     CONTENDERS,
+    GROUP_SIZE,
     OVERLAP,
     PLAIN,
     SMALL,
@@ -45,7 +46,7 @@ MODULE = "elaswave.lab.bench.parts.accelerator_checks"
 TORCHRUN = ("-m", "torch.distributed.run")
 ALL_S = 570.0  # timeout of the whole bench
 PART_S = 150.0  # timeout of each process that it starts
-FAULT = '[[fault]]\nwhat = "kill"\nranks = [1]\nphase = "reduce"\nstep = {step}\n'
+FAULT = '[[fault]]\nwhat = "kill"\nranks = [1]\nphase = "{phase}"\nstep = {step}\n'
 HALF = 0.5
 LAST = 5  # steps whose losses are compared
 JOBS: Mapping[str, tuple[str, tuple[int, ...]]] = {
@@ -54,11 +55,13 @@ JOBS: Mapping[str, tuple[str, tuple[int, ...]]] = {
     "trainer": ("a Trainer of transformers that evaluates before and while it trains", (4,)),
     "zero": ("the same Trainer with a config of DeepSpeed ZeRO-3", (4,)),
     "layers": ("layers", (12,)),
+    "groups": ("a pipeline with tensor and expert parallelism, whose worker is killed in a backward pass", (12,)),
     "llama": ("a pipeline of two stages with a Llama of transformers and packed documents", (12,)),
 }
 """By kind of job: a description of what it trains, and the steps in which its second worker is killed."""
 PARTS = (
     "bits",
+    "groups",
     "loop",
     "backward",
     "sharded",
@@ -125,6 +128,9 @@ class Checks:
         self._device = device_kinds[0]
         self._shares_one_device = len(device_kinds) < 2
         self._workers = workers if self._shares_one_device else min(workers, len(device_kinds))
+        self._workers_in_groups = GROUP_SIZE * (
+            2 if self._shares_one_device else min(2, len(device_kinds) // GROUP_SIZE)
+        )
         uses_nccl = not self._shares_one_device and self._device.startswith("cuda")
         self._backend = Collectives.NCCL if uses_nccl else Collectives.GLOO
         config = {"device": self._device, "workers": self._workers}
@@ -216,11 +222,11 @@ class Checks:
     def _run_job_with_kills(self, kind: str) -> None:
         """Train a job in which workers are killed, and check its bits, its collective backend and its use of GPUs."""
         name, kills = JOBS[kind]
-        if kind in (*TRAINERS, "llama") and importlib.util.find_spec("transformers") is None:
+        if kind in (*TRAINERS, "llama", "groups") and importlib.util.find_spec("transformers") is None:
             self.result.notes.append(f"left out: {name}, as transformers is not installed")
             return
         reference = self._reference(kind)
-        workers = self._workers
+        workers = self._workers_in_groups if kind == "groups" else self._workers
         with_kills, output = self._train(kind, workers, kills, self._backend)
         comparison = compare(reference, with_kills)
         errors = _errors(with_kills)
@@ -328,10 +334,10 @@ class Checks:
         self._record_check(f"{name}: has the bits of one worker", comparison.verdict is Verdict.EQUAL, why)
 
     def _reference(self, kind: str) -> History:
-        """Return the history of the same training by one worker without faults, which is run only once."""
+        """Return the history of the same training by one worker or group without faults, which runs only once."""
         kind = SAME_BITS_AS.get(kind, kind)
         if kind not in self._references:
-            self._references[kind], _ = self._train(kind, 1, (), Collectives.LINKS)
+            self._references[kind], _ = self._train(kind, GROUP_SIZE if kind == "groups" else 1, (), Collectives.LINKS)
         return self._references[kind]
 
     def _train(self, kind: str, workers: int, kills: Sequence[int], backend: Collectives) -> tuple[History, str]:
@@ -341,6 +347,8 @@ class Checks:
         """
         script = ["-m", MODULE, "job", kind, str(workers), backend, self._size]
         variables = {"ELASWAVE_WORKERS": str(self._workers)} if kind in TRAINERS else {}
+        if backend is Collectives.LINKS:  # a reference
+            return self._launch(f"{kind}-reference", workers, script, (), **variables, ELASWAVE_SPARES="0")
         return self._launch(kind, workers, script, kills, **variables)
 
     def _launch(
@@ -353,7 +361,8 @@ class Checks:
         folder = self._folder / f"{name}-{workers}"
         folder.mkdir()
         if kills:
-            (folder / "faults.toml").write_text("".join(FAULT.format(step=step) for step in kills))
+            phase = "backward" if name == "groups" else "reduce"
+            (folder / "faults.toml").write_text("".join(FAULT.format(step=step, phase=phase) for step in kills))
             variables[FAULTS] = str(folder / "faults.toml")
         if workers == 1:
             variables["ELASWAVE_SPARES"] = "0"

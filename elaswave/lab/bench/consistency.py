@@ -16,6 +16,7 @@ from elaswave.errors import ConfigError
 from elaswave.lab.bench.fault_injection import deviation_pretrained, silent_corruption
 from elaswave.lab.bench.fault_injection.campaign import (
     GRIDS,
+    MIXTURE,
     CaseResult,
     case_of,
     reference_config,
@@ -67,8 +68,8 @@ def run(arguments: argparse.Namespace) -> Result:
     """Run jobs with injected faults and with silent data corruption, and compare them with runs without faults."""
     if arguments.pretrained:
         return deviation_pretrained.measure(arguments.pretrained)
-    if importlib.util.find_spec("sklearn") is None:
-        raise ConfigError("bench", "consistency", "some runs train on scikit-learn's digits: pip install '.[bench]'")
+    if not all(map(importlib.util.find_spec, ("sklearn", "transformers"))):
+        raise ConfigError("bench", "consistency", "some runs need scikit-learn or transformers: pip install '.[bench]'")
     folder = Path(tempfile.mkdtemp(prefix="elaswave-consistency-"))
     case_results: list[CaseResult] = []
     findings = silent_corruption.Findings()
@@ -146,7 +147,7 @@ def campaign(folder: Path, arguments: argparse.Namespace, case_results: list[Cas
         faults = sum(run.counts["faults"] for run in case_results)
         return len(case_results) >= runs and (faults >= arguments.faults or len(case_results) >= MORE_RUNS * runs)
 
-    with closing(Starter("elaswave.engines.sharded.engine")) as starter:
+    with closing(Starter("elaswave.engines.sharded.engine", MIXTURE)) as starter:
         while not has_enough():
             case = case_of(arguments.seed + len(case_results), faults=FAULTS_PER_RUN)
             PROGRESS.report(f"run {len(case_results) + 1} of at least {runs}: {case}")
@@ -186,12 +187,13 @@ def failure_report(run: CaseResult) -> str:
 def deviations(case_results: Sequence[CaseResult]) -> dict[str, dict[str, list[float]]]:
     """Return how far the losses would deviate under each `Behaviour` of other systems, for the same faults.
 
-    Only runs that compute in float32, and in which a whole replica has failed, are used.
+    Only runs that compute in float32 without groups, and in which a whole replica has failed, are used.
     """
     float32_runs = [
         run for run in case_results if not run.failure and run.case.config.training.precision is Precision.FP32
     ]
-    usable = [run for run in float32_runs if min(run.replicas.values()) < run.case.grid.replicas][:DEVIATION_RUNS]
+    without_groups = [run for run in float32_runs if run.case.grid.degrees.group_size == 1]
+    usable = [run for run in without_groups if min(run.replicas.values()) < run.case.grid.replicas][:DEVIATION_RUNS]
     by_behaviour = {}
     if not usable:
         return by_behaviour

@@ -9,6 +9,7 @@ recorded, and played back at the speeds that `--help` lists:
     elaswave bench native --model 8B --workers 64 --tp 4 --cp 2
     elaswave bench native --model 30B-A3B --workers 64 --ep 8  # a mixture of experts
     elaswave bench native --stages 4                           # pipelines, beside a plain 1F1B
+    elaswave bench native --model 7B --stages 4 --tp 2 --workers 16 --batches 32 --batch-size 1 --recompute none
 
 `METHOD` and `PIPELINE_METHOD` say what is recorded and what is modelled. `playback.setup.Speeds` has the rates and
 their sources. Further:
@@ -131,6 +132,9 @@ PIPELINE_METHOD = (
     "bfloat16, a fused AdamW, and a gather over NVLink. It pays nothing for its host, reduction or clipping. Fused "
     "kernels, as Megatron has, would make it faster. So would sending an input's gradient before those of the weights "
     "are computed, as ElasWave does, which offsets some of its cost. Its counts are of its passes alone.",
+    "With --tp or --ep, each group's first worker is recorded, with its exchanges. 1F1B then has torchtitan's "
+    "exchanges and experts, with sequence parallelism and a divided vocabulary, and hides none of these exchanges. A "
+    "model with experts is a Mixtral, whose router gives all of them equally many tokens.",
     "The whole price has torch's own deterministic attention. FlashAttention-3 counts only if the job activates it.",
     "Left out: contention for Python's lock; the bandwidth of the host's memory, and of PCIe "
     "switches that GPUs share; the delay of the messages' headers; the processors that NCCL takes while it waits; "
@@ -140,7 +144,9 @@ PIPELINE_METHOD = (
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     default = Setup(model="", workers=8)
-    parser.add_argument("--model", choices=SHAPES, help="a Llama, or Qwen3 with experts (default: five usual jobs)")
+    parser.add_argument(
+        "--model", choices=SHAPES, help="a Llama, or Mixtral or Qwen3 with experts (default: five usual jobs)"
+    )
     for name, about in (
         ("workers", "each with a GPU"),
         ("per_node", "workers of a host"),
@@ -265,10 +271,15 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
 def _checked_pipeline(setup: Setup) -> Setup:
     """Return the setup of a pipeline. Raises ConfigError or BenchError if it can't be played."""
     shape = SHAPES[setup.model]
-    if setup.stages < 1 or math.gcd(setup.workers, setup.per_node, shape.layers) % setup.stages:
-        raise ConfigError("--stages", setup.stages, f"must divide --workers, --per-node and the {shape.layers} layers")
-    if setup.is_model_parallel or setup.has_trainer or not setup.is_sharded or shape.experts:
-        raise BenchError("--stages is played without experts, --tp, --cp, --ep, --trainer and --whole")
+    if setup.per_node % setup.group_size:
+        raise ConfigError(
+            "--per-node", setup.per_node, f"give a multiple of {setup.group_size}: a group is on one host"
+        )
+    if setup.stages < 1 or math.gcd(setup.workers // setup.group_size, shape.layers) % setup.stages:
+        why = f"must divide the {setup.workers // setup.group_size} workers or groups, and the {shape.layers} layers"
+        raise ConfigError("--stages", setup.stages, why)
+    if setup.cp > 1 or setup.has_trainer or not setup.is_sharded:
+        raise BenchError("--stages is played without --cp, --trainer and --whole")
     if setup.recompute is not Recompute.NONE:
         raise BenchError("--stages is played with --recompute none")
     if find_spec("transformers") is None:
@@ -345,10 +356,9 @@ def record_and_play(
 
 
 def _title(setup: Setup) -> str:
-    if setup.stages > 1:
-        return f"{setup.model} on {setup.stages}x{setup.batches_at_once}"
+    grid = f"{setup.stages}x{setup.workers // setup.stages // setup.group_size}" if setup.stages > 1 else setup.workers
     degrees = "".join(f", {name} {degree}" for name in DEGREES if (degree := getattr(setup, name)) > 1)
-    return f"{setup.model} on {setup.workers}{degrees}" + (", Trainer" if setup.has_trainer else "")
+    return f"{setup.model} on {grid}{degrees}" + (", Trainer" if setup.has_trainer else "")
 
 
 def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:

@@ -1,4 +1,4 @@
-"""Compares a healthy step with trainers without fault tolerance: DDP, FSDP2, ZeRO optimizers, and pipelines.
+"""Compares a healthy step with trainers without fault tolerance: DDP, FSDP2, ZeRO, pipelines and DTensor.
 
 All are alive at once and take turns. The first step of each must have the same loss, or the bench fails. Every rival is
 measured as it comes, and once more tuned with two settings that ElasWave makes in each worker: denormal numbers, which
@@ -38,6 +38,7 @@ from elaswave.lab.bench.harness.round_robin import BenchTrainer, Contender, time
 from elaswave.lab.bench.harness.step_profiler import PROFILER
 from elaswave.lab.bench.train import FOR_DEEPSPEED
 from elaswave.lab.bench.workloads import fine_tuning, pipelines, trainers
+from elaswave.lab.bench.workloads.tensor_parallel import torch_tensor_parallel
 from elaswave.lab.bench.workloads.workload import layers_of
 from elaswave.state.numerics.threads import flush
 
@@ -49,6 +50,8 @@ ZERO = "torch DDP + ZeRO optimizer"
 DEEPSPEED = "deepspeed ZeRO-1"
 ONE_F_ONE_B = "torch 1F1B"
 DEEPSPEED_PIPELINE = "deepspeed pipeline"
+TENSOR = "torch TP"
+LOSS_PARALLEL = "torch TP with loss parallelism"
 DDP_LOOP = "torch DDP, loop"
 LOOPS = {"ResNet": DDP_LOOP, "transformer": DDP_LOOP, **dict.fromkeys(trainers.SHARDED_MODELS, "torch FSDP2")}
 """The models that a script's own loop trains, each with its rival."""
@@ -56,6 +59,7 @@ GOALS = {EXACT: 1.1, FAST: 1.0}
 DDP_GOALS = {EXACT: 1.05, FAST: 0.97}
 """The most that a step may take, in steps of the best rival (`GOALS`) and of untuned DDP, by the prefix of our
 contender's name."""
+TENSOR_GOALS = dict.fromkeys(GOALS, 0.8)
 MEMORY_GOAL = 1.3
 PIPELINE_MEMORY_GOAL = 1.8
 """The most memory that a worker may take, snapshots and sums included, in peaks of the smallest rival."""
@@ -65,6 +69,7 @@ KINDS: Mapping[str, tuple[str, Sequence[str]]] = {
     "data parallel": ("", (DDP,)),
     "sharded optimizer": ("", (ZERO, DEEPSPEED)),
     "pipeline": (", stages", (ONE_F_ONE_B, DEEPSPEED_PIPELINE)),
+    "tensor parallel": (", tensor", (TENSOR, LOSS_PARALLEL)),
     **{f"loop, {model}": (f", loop, {model}", (f"{rival}, {model}",)) for model, rival in LOOPS.items()},
 }
 """By kind of training: the suffix of our contenders' names, and the rivals."""
@@ -78,9 +83,9 @@ CONTENDERS = tuple(
         for name in (*ours, *(mode + NO_SNAPSHOTS for mode in ours if mode in (EXACT, FAST)), *RIVALS[kind])
     )
 )
-USUAL = [name for name in CONTENDERS if not name.endswith(fine_tuning.MODELS)]
-"""The contenders that run by default. The others download a model and take gigabytes: they run only if they are
-named."""
+IN_GROUPS = (*OURS["tensor parallel"], *RIVALS["tensor parallel"])
+USUAL = [name for name in CONTENDERS if not name.endswith(fine_tuning.MODELS) and name not in IN_GROUPS]
+"""The contenders that run by default. The others download a model, or need heads that the workers divide."""
 _PLAIN = [name for name in USUAL if not name.startswith(TUNED)]
 IN_PARTS = [name for name in _PLAIN if name in (EXACT, FAST, DDP) or name.endswith(tuple(LOOPS))]
 """Contenders that report how long the parts of their steps take."""
@@ -90,6 +95,8 @@ TRAINERS: Mapping[str, Callable[[Config, int, int], Iterator[trainers.StepFigure
     DEEPSPEED: trainers.deepspeed_zero,
     ONE_F_ONE_B: pipelines.torch_pipeline,
     DEEPSPEED_PIPELINE: pipelines.deepspeed_pipeline,
+    TENSOR: partial(torch_tensor_parallel, cuts_vocabulary=False),
+    LOSS_PARALLEL: partial(torch_tensor_parallel, cuts_vocabulary=True),
 }
 """The training loops of the layer engine's rivals; each takes the config, the rank and the number of ranks."""
 PACKAGES = {how + name: "deepspeed" for name in (DEEPSPEED, DEEPSPEED_PIPELINE) for how in ("", TUNED)}
@@ -238,6 +245,8 @@ def contender(name: str, base: Config, workers: int, stages: int, *, in_parts: b
         values["snapshot"]["copies"] = 0
     if name in (*OURS["pipeline"], *RIVALS["pipeline"]):
         values["parallelism"] |= {"stages": stages, "schedule": "1f1b"}
+    if name in IN_GROUPS:
+        values["parallelism"]["tensor"] = workers
     config = from_mapping(values)
 
     def start(worker: int) -> BenchTrainer:
@@ -323,7 +332,8 @@ def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]
         for ours in (name for name in OURS[kind] if name in measured and present):
             fastest = best(measured, present, "step_ms")
             exactness = EXACT if ours.startswith(EXACT) else FAST
-            goals = {fastest: GOALS} | {name: DDP_GOALS for name in present if name in PLAIN_DDP}
+            goals = {fastest: TENSOR_GOALS if ours in IN_GROUPS else GOALS}
+            goals |= {name: DDP_GOALS for name in present if name in PLAIN_DDP}
             for rival, limits in goals.items():
                 ratio = f"{ours} / {rival}, step_ms"
                 targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], limits[exactness]))

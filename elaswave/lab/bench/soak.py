@@ -78,7 +78,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--minutes", type=float, default=12.0, help="how long faults go on (default 12)")
     parser.add_argument("--every", type=float, default=2.0, help="seconds between faults at least (default 2)")
     parser.add_argument("--seed", type=int, default=1, help="of what happens (default 1)")
-    parser.add_argument("--sharded", action="store_true", help="train a loop whose model FSDP2 has sharded")
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--sharded", action="store_true", help="train a loop whose model FSDP2 has sharded")
+    kinds.add_argument("--tensor", type=int, choices=(1, 2, 4), default=1, help="parallelism.tensor (default 1)")
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help="where to make the run folder (default runs)")
 
 
@@ -92,7 +94,7 @@ def run(arguments: argparse.Namespace) -> Result:
     if arguments.minutes <= 0:
         raise ConfigError("--minutes", arguments.minutes, "give more than 0")
     folder = run_folder.create(Path(arguments.runs), "soak", option="--runs")
-    args, variables = _program("Sleepy", STEPS, folder, sharded=arguments.sharded)
+    args, variables = _program("Sleepy", STEPS, folder, arguments)
     counts = dict.fromkeys(FAULT_KINDS, 0)
     with Processes() as job_processes:
         job = SoakJob(folder, job_processes, args, variables)
@@ -104,21 +106,24 @@ def run(arguments: argparse.Namespace) -> Result:
         spared_pid = _inject_faults(job, arguments, random.Random(arguments.seed), counts)
         num_leftover = job.stop()
     PROGRESS.report(f"{max(job.digests)} steps again, by one worker that nobody harms")
-    wrong_steps = job.mismatches | _steps_differing_from_reference(folder, job.digests, sharded=arguments.sharded)
+    wrong_steps = job.mismatches | _steps_differing_from_reference(folder, job.digests, arguments)
     return _result(arguments, job, spared_pid, counts, num_leftover, wrong_steps)
 
 
-def _program(model: str, steps: int, folder: Path, *, sharded: bool) -> tuple[tuple[str, ...], dict[str, str]]:
+def _program(
+    model: str, steps: int, folder: Path, arguments: argparse.Namespace
+) -> tuple[tuple[str, ...], dict[str, str]]:
     """Return the workers' command and environment variables. The learning rate doesn't depend on the run's length."""
     values = {
         "model": {"name": f"elaswave.lab.bench.workloads.fixed_time_layers:{model}", "layers": 2},
         "data": {"source": "elaswave.lab.bench.workloads.fixed_time_layers:Numbers"},
         "training": {"steps": steps, "train_batch_size": 16, "micro_batch_size": 2},
         "optimizer": {"schedule": "constant", "lr": 1e-4, "warmup_steps": 2},
+        "parallelism": {"tensor": arguments.tensor},
         "elasticity": _ELASTICITY,
         "run": {"progress": False, "callbacks": ["elaswave.lab.bench.workloads.fixed_time_layers:Obedient"]},
     }
-    return train.program("sharded" if sharded else "layers", from_mapping(values), folder)
+    return train.program("sharded" if arguments.sharded else "layers", from_mapping(values), folder)
 
 
 _ELASTICITY = {"hang_s": 2, "hang_factor": 4, "collective_timeout_s": 40, "wait_for_workers_s": 60, "young_s": 0}
@@ -146,11 +151,13 @@ def _inject_faults(job: "SoakJob", arguments: argparse.Namespace, rng: random.Ra
     return spared_pid
 
 
-def _steps_differing_from_reference(folder: Path, faulty_digests: Mapping[int, str], *, sharded: bool) -> set[int]:
-    """Repeat the training on one worker without faults, and return the steps whose digests differ from its own."""
+def _steps_differing_from_reference(
+    folder: Path, faulty_digests: Mapping[int, str], arguments: argparse.Namespace
+) -> set[int]:
+    """Repeat the training on one worker or group without faults, and return the steps whose digests differ."""
     last = max(faulty_digests)
-    args, variables = _program("Awake", last, folder / "unharmed", sharded=sharded)
-    reference_job = partial(LocalJob, config="", workers=1, script=("-m", *args), variables=variables)
+    args, variables = _program("Awake", last, folder / "unharmed", arguments)
+    reference_job = partial(LocalJob, config="", workers=arguments.tensor, script=("-m", *args), variables=variables)
     with closing(Starter()) as starter, reference_job(starter, folder / "unharmed") as job:
         job.wait(REFERENCE_TIMEOUT_S)
         expected = digests(job.folder)
@@ -387,6 +394,7 @@ def _result(
         config={
             "minutes": arguments.minutes,
             "seed": arguments.seed,
+            "tensor": arguments.tensor,
             "nodes": NODES,
             "workers_per_node": WORKERS,
             "done": dict(counts),

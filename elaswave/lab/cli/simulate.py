@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from pathlib import Path
@@ -26,11 +27,11 @@ from elaswave.lab.simulator.goodput import SimulatedJob, Study, by_policy, page,
 from elaswave.lab.simulator.workload import SimulatedWork
 
 EPILOG = """\
-A worker fails with any of its --devices-per-worker, and so that much more
-often. Every setting of the config can be given on the command line, but
---per-pipeline decides the batch size:
+A worker fails with any of its devices, and so that much more often. With tensor
+or expert parallelism, a group counts as one worker. Every setting of the config
+can be given on the command line, but --per-pipeline decides the batch size:
   elaswave simulate configs/train/gpt_tiny.toml --ranks 98304 \\
-      --devices-per-worker 8 --parallelism.stages 6
+      --parallelism.tensor 4 --parallelism.stages 6
 
 goodput: committed work relative to that of all workers without failures. again:
 share of repeated work. stopped: share of time without work. fallbacks: restarts
@@ -45,10 +46,19 @@ def run(argv: Sequence[str]) -> int:
     config = load(arguments.config, overrides)
     profile = footprint_of(config).profile
     check_stages(config.parallelism, profile.num_layers)
+    group_size = config.parallelism.degrees.group_size
+    if arguments.devices_per_worker is None:
+        arguments.devices_per_worker = group_size
+    if group_size not in (1, arguments.devices_per_worker):
+        raise ConfigError(
+            "--devices-per-worker", arguments.devices_per_worker, f"leave it out: a group has {group_size}"
+        )
+    if arguments.per_node % group_size:
+        raise ConfigError("--per-node", arguments.per_node, f"give a multiple of {group_size}: a group is on one node")
     cluster = _cluster(arguments)
     if cluster.ranks < config.parallelism.stages:
-        least = config.parallelism.stages
-        raise ConfigError("--ranks", arguments.ranks, f"give at least {least} workers, one per stage")
+        least = config.parallelism.stages * arguments.devices_per_worker
+        raise ConfigError("--ranks", arguments.ranks, f"give at least {least}, for a worker in each stage")
     for name in ("days", "seeds", "per_pipeline", "step_s", "checkpoint_s"):
         if not getattr(arguments, name) > 0:
             raise ConfigError(f"--{name.replace('_', '-')}", getattr(arguments, name), "give a positive number")
@@ -85,7 +95,9 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
     """
     stages = config.parallelism.stages
     schedule = config.parallelism.schedule
-    job_options = {"copies": config.snapshot.copies, "min_workers": config.elasticity.min_workers}
+    degrees = config.parallelism.degrees
+    job_options: dict[str, Any] = {"copies": config.snapshot.copies, "has_groups": degrees.group_size > 1}
+    job_options["min_workers"] = math.ceil(config.elasticity.min_workers / degrees.group_size)
 
     spot = None
     if arguments.trace is not None:
@@ -96,7 +108,7 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
 
     def job(job_cluster: Cluster) -> SimulatedJob:
         """Return the job for a cluster of any size, with a batch that grows with its number of pipelines."""
-        micro_batches = job_cluster.ranks // stages * arguments.per_pipeline
+        micro_batches = job_cluster.ranks // stages * math.ceil(arguments.per_pipeline / degrees.round_size)
         work = SimulatedWork(profile=profile, stages=stages, micro_batches=micro_batches, schedule=schedule)
         return SimulatedJob(work=work, step_s=arguments.step_s, checkpoint_s=arguments.checkpoint_s, **job_options)
 
@@ -145,7 +157,7 @@ def _parser() -> Parser:
     add("config", metavar="CONFIG", help="TOML file, such as configs/train/gpt_tiny.toml")
     add("--report", metavar="FOLDER", help="write report.html and report.json, with goodput by size and failure rate")
     add("--ranks", type=int, required=True, metavar="N", help="devices of the job")
-    add("--devices-per-worker", type=int, default=1, metavar="N", help="more than 1 for tensor-parallel groups (1)")
+    add("--devices-per-worker", type=int, metavar="N", help="by default those of the config's groups")
     add("--days", type=float, default=30.0, help="simulated time in days (30)")
     add(
         "--trace",

@@ -3,6 +3,7 @@
 Beyond `mirrored_workers`, the neighbours' messages and the vote are made up, and the host's own work is recorded.
 """
 
+import math
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -17,6 +18,7 @@ from torch.nn import attention as attention_registry
 from elaswave.base import allocation
 from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline import restore, vote
+from elaswave.engines.pipeline.exchange import Exchange
 from elaswave.engines.pipeline.execution import boundary, loss, messages
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.recovery_reports import RecoveryReports
@@ -89,6 +91,8 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     replace(attention_registry, "activate_flash_attention_impl", partial(setattr, told, "attention"))
     _make_up_headers(setup, header, told)
     _record_messages()
+    _wrap(Exchange, "shift_among_mates", _shift_among_mirrors)
+    replace(torch.Tensor, "bincount", _count_evenly)
     return told
 
 
@@ -97,6 +101,23 @@ def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) ->
     losses = (1.0,) * size.num_micro_batches
     no_digests = (0,) * size.num_shards
     return vote.Vote(losses=losses, correction=1.0, targets=round(targets), limbs=(0,) * LIMBS, digests=no_digests)
+
+
+def _shift_among_mirrors(
+    exchange: Exchange, original: Callable[..., None], sends: Messages, receives: Messages
+) -> None:
+    """Record an exchange within a group. Between hosts it is a round of messages, in which mates answer alike."""
+    if sends[0][1].is_meta:
+        original(exchange, sends, receives)
+        return
+    TRACE.block_host(Kind.COUNTS, Kind.COUNTS)
+    for (_, sent), (_, received) in zip(sends, receives, strict=True):
+        received.copy_(sent)
+
+
+def _count_evenly(choices: torch.Tensor, minlength: int) -> torch.Tensor:
+    """Count a router's choices as if it were perfectly balanced; a recorded device has no values."""
+    return torch.full([minlength], len(choices) // minlength, device=choices.device)
 
 
 def _digest_on_host(values: torch.Tensor, *_: object) -> int:
@@ -134,8 +155,9 @@ def _give_to_numpy(tensor: torch.Tensor, original: Callable[..., Any], **options
 
 def _make_up_headers(setup: Setup, received: Sequence[int], told: Told) -> None:
     """Patch the groups, so that activations have the `received` header, and gradients that of hidden states."""
-    shape = setup.batch_size, setup.sequence_length, SHAPES[setup.model].width
-    hidden = torch.empty(shape, dtype=COMPUTED_IN, device=DEVICE)
+    tokens = setup.batch_size, setup.sequence_length
+    own_tokens = (1, math.prod(tokens) // setup.tp) if setup.tp > 1 else tokens
+    hidden = torch.empty(*own_tokens, SHAPES[setup.model].width, dtype=COMPUTED_IN, device=DEVICE)
     backward = messages.encode_header(boundary.gradients_to_parcel([hidden], [hidden]))
     forward = torch.tensor(received)
     back_bit = messages.message_tag(0, 0, back=True) - messages.TAG_BASE

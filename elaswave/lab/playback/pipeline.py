@@ -1,13 +1,16 @@
-"""Records each stage of a pipeline with the Llama of transformers, and plays the stages beside a plain 1F1B."""
+"""Records each stage of a pipeline with transformers' Llama or Mixtral, and plays them beside a plain 1F1B."""
 
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from multiprocessing.pool import Pool
 from typing import Any, NamedTuple
 
 import torch
-from transformers import LlamaConfig, LlamaForCausalLM
+import torch.distributed as dist
+from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
 
 import elaswave
 from elaswave.core import joining
@@ -17,8 +20,10 @@ from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.handles import PipelineJob
 from elaswave.lab.playback import mirrored_stages
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
-from elaswave.lab.playback.llama import COMPUTED_IN
+from elaswave.lab.playback.llama import COMPUTED_IN, SUMS_OF_LOSS
 from elaswave.lab.playback.mirrored_stages import Told
+from elaswave.lab.playback.mixture import Mixture
+from elaswave.lab.playback.parallel import Layout, local_shard
 from elaswave.lab.playback.player import Played, duration_s, one_f_one_b_s, play, summary
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.recorded_device import TRACE
@@ -37,7 +42,7 @@ def record_and_play(pool: Pool, setup: Setup, conditions: Mapping[str, Speeds], 
         return {condition: _play_plain(layers, setup, speeds) for condition, speeds in conditions.items()}
     traces = list[list[Operation]]()
     told = Told()
-    for rank in range(setup.stages):
+    for rank in range(0, setup.stages * setup.group_size, setup.group_size):
         operations, told = pool.apply(_record_stage, [setup, contender, rank, told.header])
         traces.append(operations)
     if not told.attention:  # then it has torch's own kernel in every condition
@@ -46,17 +51,27 @@ def record_and_play(pool: Pool, setup: Setup, conditions: Mapping[str, Speeds], 
     return {condition: played[speeds] for condition, speeds in conditions.items()}
 
 
-def _llama_config(setup: Setup, layers: int) -> LlamaConfig:
+def _sizes(setup: Setup, layers: int, tensor: int = 1) -> dict[str, Any]:
+    """Return transformers' names for the sizes of the model, or of one of its `tensor` slices."""
     shape = SHAPES[setup.model]
-    return LlamaConfig(
-        vocab_size=shape.vocabulary,
-        hidden_size=shape.width,
-        intermediate_size=shape.inner_width,
-        num_hidden_layers=layers,
-        num_attention_heads=shape.heads,
-        num_key_value_heads=shape.key_heads,
-        max_position_embeddings=setup.sequence_length,
-    )
+    return {
+        "vocab_size": shape.vocabulary // tensor,
+        "hidden_size": shape.width,
+        "intermediate_size": shape.inner_width // tensor,
+        "num_hidden_layers": layers,
+        "num_attention_heads": shape.heads // tensor,
+        "num_key_value_heads": shape.key_heads // tensor,
+        "head_dim": shape.head_width,
+        "max_position_embeddings": setup.sequence_length,
+    }
+
+
+def _model_config(setup: Setup) -> LlamaConfig | MixtralConfig:
+    shape = SHAPES[setup.model]
+    sizes = _sizes(setup, shape.layers)
+    if not shape.experts:
+        return LlamaConfig(**sizes)
+    return MixtralConfig(**sizes, num_local_experts=shape.experts, num_experts_per_tok=shape.active_experts)
 
 
 # -- the job ---------------------------------------------------------------------------------------------------
@@ -82,13 +97,15 @@ class _Zeros:
 
 def _record_stage(setup: Setup, numerics: str, rank: int, header: Sequence[int]) -> tuple[list[Operation], Told]:
     """Return the trace of one rank in the loop of `elaswave.train`, whose activations arrive with this `header`."""
-    replicas = setup.batches_at_once
+    replicas = setup.workers // (setup.stages * setup.group_size)
     settings = {
         "training.numerics": numerics,
         "training.precision": "bf16",
         "training.micro_batch_size": setup.batch_size,
-        "training.train_batch_size": replicas * setup.batches * setup.batch_size,
+        "training.train_batch_size": setup.batches_at_once * setup.batches * setup.batch_size,
         "parallelism.stages": setup.stages,
+        "parallelism.tensor": setup.tp,
+        "parallelism.expert": setup.ep,
         "snapshot.copies": setup.copies,
         "snapshot.scrub_steps": STEPS - 1,  # the played step is one of those that scrub
         "elasticity.collectives": "nccl",
@@ -100,7 +117,7 @@ def _record_stage(setup: Setup, numerics: str, rank: int, header: Sequence[int])
     with KernelRecorder(TRACE) as recorder:
         told = mirrored_stages.install(setup, recorder, rank, header)
         job = PipelineJob(joining.join(config)).__enter__()
-        model = job.pipeline(CausalLM(_llama_config(setup, SHAPES[setup.model].layers)), _Zeros(setup.sequence_length))
+        model = job.pipeline(CausalLM(_model_config(setup)), _Zeros(setup.sequence_length))
         optimizer = job.shard(build.optimizer_maker(config.optimizer), model, schedule=build.schedule_of(config))
         engine: Any = job.member.engine
         attempts = job.attempts()
@@ -125,26 +142,52 @@ def _record_stage(setup: Setup, numerics: str, rank: int, header: Sequence[int])
 
 
 class _Layer(NamedTuple):
-    """The device's operations in both passes of a micro-batch through a layer, and the number of its weights."""
+    """The device's operations in both passes of a micro-batch through a layer, and the numbers of its weights."""
 
     forward: Sequence[Operation]
     backward: Sequence[Operation]
     weights: int
+    of_experts: int  # among these
 
 
 def _record_plain(setup: Setup) -> list[_Layer]:
-    """Record a micro-batch in transformers' own embedding, block and head; its gradients are added to earlier ones."""
+    """Record a micro-batch in transformers' own embedding, block and head; its gradients are added to earlier ones.
+
+    A group's exchanges and the experts are torchtitan's, with sequence parallelism and a divided vocabulary.
+    """
     mirrored_stages.treat_layers_as_on_gpu()
+    store = import_module("torch.testing._internal.distributed.fake_pg").FakeStore()
+    dist.init_process_group("fake", store=store, rank=0, world_size=setup.group_size)
+    layout = Layout.of(replace(setup, workers=setup.group_size, stages=1))
+    tensor = layout.tensor
+    shape = SHAPES[setup.model]
     with KernelRecorder(TRACE), DEVICE:
-        model: Any = LlamaForCausalLM(_llama_config(setup, layers=1))
-        trunk = model.to(COMPUTED_IN).train().model
+        model: Any = LlamaForCausalLM(LlamaConfig(**_sizes(setup, 1, setup.tp)))
+        trunk = model.train().model
+        block = trunk.layers[0]
+        cut_parts = [(block.input_layernorm, block.self_attn.o_proj)]
+        if shape.experts:
+            block.mlp = Mixture(shape, layout)
+        else:
+            cut_parts.append((block.post_attention_layernorm, block.mlp))
+        for norm, last in cut_parts:
+            norm.register_forward_hook(lambda _module, _inputs, x: tensor.gather(x))
+            last.register_forward_hook(lambda _module, _inputs, x: tensor.scatter(x))
+        model.to(COMPUTED_IN)
         ids = torch.zeros(setup.batch_size, setup.sequence_length, dtype=torch.int64)
-        hidden = trunk.embed_tokens(ids).detach()
+        hidden = tensor.scatter(trunk.embed_tokens(ids)).detach()
         angles = trunk.rotary_emb(hidden, ids)
+
+        def head(x: torch.Tensor) -> torch.Tensor:
+            logits = model.lm_head(tensor.gather(trunk.norm(x)))
+            for _ in range(SUMS_OF_LOSS):
+                tensor.all_reduce(ids.new_empty(ids.shape, dtype=torch.float32))
+            return next_token_loss(logits, ids)
+
         passes = {
-            trunk.embed_tokens: lambda _: trunk.embed_tokens(ids),
-            trunk.layers[0]: partial(trunk.layers[0], position_embeddings=angles),
-            model.lm_head: lambda x: next_token_loss(model.lm_head(trunk.norm(x)), ids),
+            trunk.embed_tokens: lambda _: tensor.scatter(trunk.embed_tokens(ids)),
+            block: partial(block, position_embeddings=angles),
+            model.lm_head: head,
         }
         layers = dict[torch.nn.Module, _Layer]()
         for module, compute in 2 * [*passes.items()]:  # the second time, there are earlier gradients
@@ -152,8 +195,11 @@ def _record_plain(setup: Setup) -> list[_Layer]:
             output = compute(hidden.detach().requires_grad_())
             middle = len(TRACE.operations)
             output.backward(torch.empty_like(output))
-            weights = sum(parameter.numel() for parameter in module.parameters())
-            layers[module] = _Layer(TRACE.operations[:middle], TRACE.operations[middle:], weights)
+            sizes = {name: local_shard(weight).numel() for name, weight in module.named_parameters()}
+            of_experts = sum(size for name, size in sizes.items() if ".experts." in name)
+            layers[module] = _Layer(
+                TRACE.operations[:middle], TRACE.operations[middle:], sum(sizes.values()), of_experts
+            )
     return [*layers.values()]
 
 
@@ -174,11 +220,12 @@ def _play_plain(layers: Sequence[_Layer], setup: Setup, speeds: Speeds) -> Playe
 
     passes = [(timed(stage, is_backward=False), timed(stage, is_backward=True)) for stage in stages]
     seconds = [[sum(took_s for _, took_s in one_pass) for one_pass in both] for both in passes]
-    message_bytes = COMPUTED_IN.itemsize * setup.batch_size * setup.sequence_length * shape.width
+    message_bytes = COMPUTED_IN.itemsize * setup.batch_size * setup.sequence_length * shape.width / setup.tp
     # With several hosts, the replicas of a stage share one, so that messages cross the network.
     message_s = message_bytes / (speeds.nvlink if setup.workers <= setup.per_node else speeds.network)
     weights = sum(layer.weights for layer in stages[-1])
-    shard = weights / setup.batches_at_once
+    of_experts = sum(layer.of_experts for layer in stages[-1])  # which fewer workers share
+    shard = (weights - of_experts + of_experts * setup.ep / setup.tp) / setup.batches_at_once
     update_s = ADAMW_BYTES * shard / speeds.device_speed + COMPUTED_IN.itemsize * (weights - shard) / speeds.nvlink
     forward, backward = passes[-1]
     return summary(

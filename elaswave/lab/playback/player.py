@@ -9,7 +9,7 @@ are played against each other: they meet in messages and agreements.
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from typing import NamedTuple
 
@@ -91,8 +91,7 @@ def _issuing_s(operation: Operation, speeds: Speeds) -> float:
 def _remote_share(operation: Operation, setup: Setup) -> float:
     """Return the share of an exchange's workers that are on other hosts."""
     ranks = operation.ranks or range(setup.workers)
-    # The recorded workers are on the first host, which has the ranks below `per_node`.
-    return sum(rank >= setup.per_node for rank in ranks) / len(ranks)
+    return sum(rank // setup.per_node != setup.rank // setup.per_node for rank in ranks) / len(ranks)
 
 
 def _transfers_s(operation: Operation, setup: Setup, speeds: Speeds) -> tuple[float, float]:
@@ -140,6 +139,8 @@ def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
             return num_bytes / speeds.numpy_speed
         case Kind.AGREEMENT:
             return agreement_s(setup.workers, speeds.agreement_s)
+        case Kind.COUNTS:
+            return agreement_s(setup.group_size, speeds.agreement_s)
         case Kind.WAIT:
             return WAKE_S
         case Kind.STEP:
@@ -199,7 +200,7 @@ class _Worker:
         self.messages = {}
         for stream, queue in self._queues.items():
             if queue and (operation := self._operations[queue[0][0]]).kind is Kind.MESSAGE:
-                self.messages[operation.ranks[0]] = self._start(stream)
+                self.messages[operation.ranks[0] // self._setup.group_size] = self._start(stream)
             elif queue:
                 self.next_start = min(self.next_start, self._start(stream))
 
@@ -270,7 +271,9 @@ def play(traces: Sequence[Sequence[Operation]], setup: Setup, speeds: Speeds) ->
     That step lies between the last two marks of `Kind.STEP`. Earlier steps are played too, as their copies and
     exchanges may still be under way. Raises BenchError if the stages wait for each other.
     """
-    workers = [_Worker(operations, setup, speeds) for operations in traces]
+    workers = [
+        _Worker(trace, replace(setup, rank=stage * setup.group_size), speeds) for stage, trace in enumerate(traces)
+    ]
     while _advance(workers):
         pass
     return max((worker.last_step() for worker in workers), key=lambda step: step.kernels_s)

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 
+from elaswave.base.degrees import Degrees
 from elaswave.lab.simulator.agreement import LEVEL_S
 from elaswave.lab.simulator.cluster import option
 
@@ -39,6 +40,7 @@ SHAPES = {
     "70B": Shape(width=8192, layers=80, heads=64, key_heads=8, inner_width=28_672, vocabulary=128_256),
 }
 SHAPES["tiny-experts"] = replace(SHAPES["tiny"], layers=2, experts=8, active_experts=2)
+SHAPES["8x7B"] = replace(SHAPES["8B"], vocabulary=32_000, experts=8, active_experts=2)  # of Mixtral
 SHAPES["30B-A3B"] = Shape(  # of Qwen3
     width=2048,
     layers=48,
@@ -70,7 +72,8 @@ class Setup:
         tp, cp, ep: the degrees of tensor, context and expert parallelism; `tp * cp` workers share each batch.
         is_sharded: FSDP2 shards the model; else every worker has the whole model.
         has_trainer: the loop is that of transformers' Trainer; else the script's own.
-        stages: above 1, the workers form pipelines of so many stages, and `batches` are each pipeline's micro-batches.
+        stages: above 1, the workers form pipelines of so many stages, and `batches` are each worker's micro-batches.
+        rank: that of the worker whose trace is played.
     """
 
     model: str
@@ -87,6 +90,12 @@ class Setup:
     cp: int = 1
     ep: int = 1
     stages: int = 1
+    rank: int = 0
+
+    @property
+    def group_size(self) -> int:
+        """The number of neighbouring workers that compute a stage of a pipeline together."""
+        return Degrees(tensor=self.tp, expert=self.ep).group_size
 
     @property
     def is_model_parallel(self) -> bool:

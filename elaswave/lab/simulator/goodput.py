@@ -94,6 +94,7 @@ class SimulatedJob:
     checkpoint_s: float = 1800.0
     copies: int = 2
     min_workers: int = 1
+    has_groups: bool = False  # its workers are groups, which compute an interrupted step again in full
 
 
 @dataclass(slots=True)
@@ -253,9 +254,8 @@ class _PolicyRun:
         elif change.has_notice:
             lost_s = 0.0
         else:
-            share = (
-                min(1.0, change.lost * job.work.stages / self._cluster.ranks) if self._costs.keeps_partial_step else 1.0
-            )
+            keeps_sums = self._costs.keeps_partial_step and not job.has_groups
+            share = min(1.0, change.lost * job.work.stages / self._cluster.ranks) if keeps_sums else 1.0
             lost_s = min(share * job.step_s / 2, account.done_s)  # a failure comes in the middle of a step on average
             self._since_saved_s = max(0.0, self._since_saved_s - lost_s)
         account.done_s -= lost_s

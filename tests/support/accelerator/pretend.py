@@ -168,3 +168,10 @@ def register() -> None:
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
     autocast = vars(sys.modules[f"torch.{NAME}"])["_autocast"] = torch.library.Library("_", "IMPL")
     autocast.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")  # it casts nothing
+    kernels = vars(sys.modules[f"torch.{NAME}"])["_kernels"] = torch.library.Library("aten", "IMPL")
+    kernels.impl("histc", _histogram, "PrivateUse1")
+
+
+def _histogram(x: torch.Tensor, bins: int = 100, low: float = 0, high: float = 0) -> torch.Tensor:
+    """As on a GPU, also of integers."""
+    return torch.histc(x.float(), bins, low, high, out=x.new_empty(bins, dtype=torch.float32)).to(x.dtype)

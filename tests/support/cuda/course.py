@@ -13,7 +13,7 @@ from support.replaced import Deadline, await_members, await_spare
 if "MISHAPS" in os.environ:
     import_module("support.window_kills")  # by an import statement, the scripts would count as users of elaswave
 
-WORKERS = 2
+WORKERS = int(os.environ.get("COURSE_WORKERS", "2"))
 STEPS = 8
 KILL_AT = 4
 CACHED_BYTES = 256 << 20

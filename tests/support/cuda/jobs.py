@@ -87,10 +87,12 @@ def in_window(folder: Path, mishap: str) -> dict[str, str]:
     return {"MISHAPS": mishap, "MARKS": str(folder / mishap), "CHUNK_BYTES": "4096"}
 
 
-def run_job(folder, words, *, imports=(), kill_at=0, spares=0, machine=None, status=0, **variables) -> Run:
-    """With two workers; `machine` has fields of `Machine`."""
+def run_job(
+    folder, words, *, imports=(), kill_at=0, spares=0, machine=None, status=0, workers=WORKERS, **variables
+) -> Run:
+    """`machine` has fields of `Machine`."""
     machine = replace(Machine(folder / "machine"), **machine or {})
-    environment = _environment(machine) | variables
+    environment = _environment(machine) | variables | {"COURSE_WORKERS": str(workers)}
     environment |= {"ELASWAVE_RUN_FOLDER": str(folder / "run"), "ELASWAVE_SPARES": str(spares), GRACE_VARIABLE: "0.05"}
     environment.setdefault("ELASWAVE_SPARE_DELAY_S", "1000")
     environment["ELASWAVE_FALLBACK"] = variables.get("ELASWAVE_FALLBACK", "0")
@@ -99,7 +101,7 @@ def run_job(folder, words, *, imports=(), kill_at=0, spares=0, machine=None, sta
         (folder / "faults.toml").write_text(KILL.format(kill_at))
         environment["ELASWAVE_FAULTS"] = str(folder / "faults.toml")
     options = ["--rdzv-backend=elaswave", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--max-restarts=2"]
-    command = [warm.TORCHRUN, *options, f"--nproc-per-node={WORKERS}", *map(os.fspath, words)]
+    command = [warm.TORCHRUN, *options, f"--nproc-per-node={workers}", *map(os.fspath, words)]
     server = _server(imports, machine.keeps_lock, machine.packages)
     with contextlib.chdir(folder), open("output.log", "w") as log:
         agent = warm.fork(server, command, environment, log.fileno(), log.fileno())

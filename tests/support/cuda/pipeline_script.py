@@ -1,4 +1,4 @@
-"""A small GPT or Llama with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama]`."""
+"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama|groups]`."""
 
 import sys
 
@@ -11,12 +11,14 @@ from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 
+degree = 2 if "groups" in sys.argv else 1
+name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"
 config = from_mapping(
     {
-        "model": {"layers": 2, "width": 16, "heads": 2, "sequence_length": 8, "dropout": 0.1},
+        "model": {"name": name, "layers": 2, "width": 16, "heads": 2, "sequence_length": 8, "dropout": 0.1},
         "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2},
         "optimizer": {"warmup_steps": 1},
-        "parallelism": {"stages": int(sys.argv[2])},
+        "parallelism": {"stages": int(sys.argv[2]), "tensor": degree, "expert": degree},
         "elasticity": {"min_workers": 1},
     }
 )

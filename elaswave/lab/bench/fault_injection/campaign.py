@@ -3,11 +3,12 @@
 import random
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from elaswave.base.degrees import NO_GROUPS, Degrees
 from elaswave.config import LOOP_MODEL_NAME, Config, Precision, Schedule, Transport, ZeroLayout, from_mapping
 from elaswave.errors import BenchError
 from elaswave.faults.checker import check, violations
@@ -30,6 +31,8 @@ MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
     "encoder": {"model": {"name": "encoder"}, "data": {"source": "masked"}},
     "mixer": {"model": {"name": "mixer", "sequence_length": 64, "patch": 4}, "data": {"source": "digits"}},
 }
+MIXTURE = "elaswave.lab.bench.workloads.mixture"
+WITH_EXPERTS = {"qwen": {"model": {"name": f"{MIXTURE}:qwen"}}}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +40,7 @@ class JobShape:
     stages: int
     replicas: int
     program: str = "layers"  # see `train.program`
+    degrees: Degrees = NO_GROUPS
 
     @property
     def loop(self) -> bool:
@@ -45,17 +49,30 @@ class JobShape:
 
     @property
     def workers(self) -> int:
-        return self.stages * self.replicas
+        return self.stages * self.replicas * self.degrees.group_size
+
+    @property
+    def models(self) -> tuple[str, ...]:
+        """The names of the models that such a job can train."""
+        if self.degrees.expert > 1:
+            return (*WITH_EXPERTS,)
+        return TEXT_MODELS if self.loop or self.degrees.tensor > 1 else (*MODELS,)
 
     def __str__(self) -> str:
-        return f"{self.stages}x{self.replicas}" if not self.loop else f"{LOOPS[self.program]} over {self.replicas}"
+        if self.loop:
+            return f"{LOOPS[self.program]} over {self.replicas}"
+        return f"{self.stages}x{self.replicas}" + (f" ({self.degrees})" if self.degrees != NO_GROUPS else "")
 
 
 GRIDS = (
-    *(JobShape(stages=s, replicas=r) for s, r in ((2, 2), (4, 2), (2, 3), (1, 4), (4, 1))),
+    JobShape(stages=2, replicas=2),
+    JobShape(stages=2, replicas=2, degrees=Degrees(tensor=2)),
+    JobShape(stages=1, replicas=3, degrees=Degrees(expert=2)),
+    JobShape(stages=1, replicas=4),
+    JobShape(stages=4, replicas=1),
     *(JobShape(stages=1, replicas=4, program=program) for program in LOOPS),
 )
-TEXT_MODELS = "gpt", "tied gpt"  # that loops train
+TEXT_MODELS = "gpt", "tied gpt"  # that loops and tensor parallelism train
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,9 +84,9 @@ class Case:
     schedule: FaultSchedule
 
     @property
-    def identity(self) -> tuple[str, Precision, str]:
+    def identity(self) -> tuple[object, ...]:
         """The settings that decide the result; cases with the same identity share a reference run."""
-        return self.model, self.config.training.precision, self.grid.program
+        return self.model, self.config.training.precision, self.grid.program, self.grid.degrees
 
     def __str__(self) -> str:
         """Describe the case in one line: its layout of workers, its model, and the settings that were drawn."""
@@ -91,12 +108,11 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
     # Consecutive seeds go through all grids; each pass shifts the model, the precision and the schedule.
     round_number, grid_index = divmod(seed, len(GRIDS))
     grid = GRIDS[grid_index]
-    models = TEXT_MODELS if grid.loop else tuple(MODELS)
-    model = models[(round_number + grid_index) % len(models)]
+    model = grid.models[(round_number + grid_index) % len(grid.models)]
     rng = random.Random(f"settings {seed}")
-    settings = _shared_settings(model, list(Precision)[round_number % len(Precision)], steps)
+    settings = _shared_settings(model, list(Precision)[round_number % len(Precision)], steps, grid.degrees)
     settings["training"]["activation_checkpointing"] = rng.random() < 0.3
-    settings["parallelism"] = {
+    settings["parallelism"] |= {
         "stages": grid.stages,
         "schedule": list(Schedule)[(round_number + grid_index) % len(Schedule)],
         "virtual_stages": 2 if grid.stages == 2 and rng.random() < 0.5 else 1,
@@ -109,22 +125,27 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
     }
     config = from_mapping(settings)
     standbys = STANDBYS[seed % len(STANDBYS)]
-    schedule = random_faults(seed, grid.workers, steps, faults=faults, copies=config.snapshot.copies, standbys=standbys)
+    schedule = random_faults(
+        seed, grid.workers, steps, faults=faults, copies=config.snapshot.copies, standbys=standbys, degrees=grid.degrees
+    )
     if grid.loop:
         schedule.fit_engine(LOOP_MODEL_NAME)
     return Case(seed=seed, grid=grid, model=model, config=config, schedule=schedule)
 
 
 def reference_config(case: Case) -> Config:
-    """Return the config of the case's training by one worker, without the settings that must not change a bit."""
-    return from_mapping(_shared_settings(case.model, case.config.training.precision, case.config.training.steps))
+    """Return the config of the case's training by one worker or group, without settings that must not change a bit."""
+    training = case.config.training
+    return from_mapping(_shared_settings(case.model, training.precision, training.steps, case.grid.degrees))
 
 
-def _shared_settings(model: str, precision: Precision, steps: int) -> dict[str, dict[str, Any]]:
-    """Return the settings, by section, that a run with faults shares with its reference run on one worker."""
+def _shared_settings(model: str, precision: Precision, steps: int, degrees: Degrees) -> dict[str, dict[str, Any]]:
+    """Return the settings, by section, that a run with faults shares with its reference run."""
+    of_model = {**MODELS, **WITH_EXPERTS}[model]
     return {
-        "model": {"layers": 2, "width": 32, "heads": 2, "sequence_length": 16, **MODELS[model].get("model", {})},
-        "data": dict(MODELS[model].get("data", {})),
+        "model": {"layers": 2, "width": 32, "heads": 2, "sequence_length": 16, **of_model.get("model", {})},
+        "data": dict(of_model.get("data", {})),
+        "parallelism": asdict(degrees),
         "training": {"steps": steps, "train_batch_size": 16, "micro_batch_size": 2, "precision": precision},
         "optimizer": {"warmup_steps": 2},
         # workers that are held for the sake of the schedule must not be taken for hung
@@ -151,11 +172,12 @@ class CaseResult:
 
 
 def reference_of(starter: Starter, folder: Path, case: Case) -> History:
-    """Run the case's training on one worker without faults, and return its history.
+    """Run the case's training on one worker or group without faults, and return its history.
 
     Raises BenchError when it did not end in time.
     """
-    with LocalJob(starter, folder, workers=1, **_program(case, reference_config(case), folder)) as job:
+    workers = case.grid.degrees.group_size
+    with LocalJob(starter, folder, workers=workers, **_program(case, reference_config(case), folder)) as job:
         return job.wait(RUN_TIMEOUT_S)
 
 

@@ -8,6 +8,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from elaswave.base.degrees import NO_GROUPS, Degrees
 from elaswave.faults import kinds
 from elaswave.faults.fault import MISSING_POINTS, Fault
 from elaswave.run.events import Phase, StepPart
@@ -73,6 +74,7 @@ class FaultSchedule:
     guests: int
     steps: int
     standbys: int = 0
+    degrees: Degrees = NO_GROUPS
     faults: list[Fault] = field(default_factory=list)
     starts: list[Start] = field(default_factory=list)
     leaves: list[Leave] = field(default_factory=list)
@@ -86,16 +88,23 @@ class FaultSchedule:
 
 
 def random_faults(
-    seed: int, workers: int, steps: int, *, faults: int, copies: int = 2, standbys: int = 0
+    seed: int,
+    workers: int,
+    steps: int,
+    *,
+    faults: int,
+    copies: int = 2,
+    standbys: int = 0,
+    degrees: Degrees = NO_GROUPS,
 ) -> FaultSchedule:
     """Draw a schedule with up to `faults` kills and hangs, and with leaves and joins, that a job can survive.
 
     Consecutive seeds go through all points of steps and recoveries. Between two commits no more members fail than
-    `copies`, the snapshots of each shard, make up for, and one member always survives. Needs at least 2 workers and 4
-    steps.
+    `copies`, the snapshots of each shard, make up for, and one member, or one complete group, always survives. Needs
+    at least 2 workers and 4 steps.
     """
     guests = 0 if standbys else min(GUESTS_MAX, workers - 2)  # a standby replaces only workers of its own node
-    schedule = FaultSchedule(workers=workers, guests=guests, steps=steps, standbys=standbys)
+    schedule = FaultSchedule(workers=workers, guests=guests, steps=steps, standbys=standbys, degrees=degrees)
     writer = _ScheduleWriter(random.Random(f"{seed} {workers} {steps}"), seed, schedule, faults, copies)
     for step in range(1, steps + 1):
         writer.step = step
@@ -132,7 +141,18 @@ class _ScheduleWriter:
 
         Snapshots cover `copies` failures, one member with the state must survive, and a leave counts as one.
         """
-        return max(0, min(self.copies, self.num_with_state - 1) - (self.step <= self.leaving_until))
+        covered = min(self.copies, self.num_with_state - 1) - (self.step <= self.leaving_until)
+        return max(0, min(covered, len(self.expendable)))
+
+    @property
+    def expendable(self) -> set[int]:
+        """The members that may fail or leave in this step: all but one complete group, which changes with the step."""
+        degrees = self.schedule.degrees
+        if degrees.group_size == 1:
+            return self.members
+        groups = [degrees.ranks_of(group) for group in sorted({*map(degrees.group_of, self.members)})]
+        complete = [ranks for ranks in groups if self.members.issuperset(ranks)]
+        return self.members.difference(complete[self.step % len(complete)])
 
     @property
     def is_near_end(self) -> bool:
@@ -145,7 +165,7 @@ class _ScheduleWriter:
         self.recovering = False
         num_members = len(self.members)
         draw = self.rng.random()
-        may_leave = self.guest_ranks & self.members and num_members > 2 and self.step > self.leaving_until
+        may_leave = self.guest_ranks & self.expendable and num_members > 2 and self.step > self.leaving_until
         # No join while a rank awaits its replacement, as the newcomer could take that rank.
         may_join = not (self.missing or self.arriving) and num_members < self.schedule.workers + EXTRA_MAX
         if self.step == 1:
@@ -173,9 +193,10 @@ class _ScheduleWriter:
         self.num_with_state = min(num_members, len(self.members))
 
     def _should_start_replacements(self) -> bool:
-        """Draw whether replacements for failed ranks start in this step. They always do if one member is left."""
+        """Draw whether replacements for failed ranks start in this step. They do if one member or group is left."""
         return bool(self.missing) and (
-            len(self.members) == 1 or self.rng.random() < (0.5 if self.replaces_promptly else 0.15)
+            len(self.members) == self.schedule.degrees.group_size
+            or self.rng.random() < (0.5 if self.replaces_promptly else 0.15)
         )
 
     def _wait_for_arrivals(self) -> None:
@@ -211,7 +232,7 @@ class _ScheduleWriter:
 
     def _add_leave(self) -> None:
         """Schedule the planned leave of a random member that has a node of its own."""
-        rank = self.rng.choice(sorted(self.guest_ranks & self.members))
+        rank = self.rng.choice(sorted(self.guest_ranks & self.expendable))
         self.schedule.leaves.append(Leave(step=self.step, rank=rank))
         self.members.remove(rank)
         self.guest_ranks.remove(rank)
@@ -230,7 +251,7 @@ class _ScheduleWriter:
         )
         # A failure between two steps may coincide with those of the step before, so it gets only one victim.
         has_two_victims = has_two_victims and point is not StepPart.SNAPSHOT
-        victims = self.rng.sample(sorted(self.members), 2 if has_two_victims else 1)
+        victims = self.rng.sample(sorted(self.expendable), 2 if has_two_victims else 1)
         self._add_fault(victims[0], point)
         if has_two_victims:
             draw = self.rng.random()

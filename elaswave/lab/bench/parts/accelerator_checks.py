@@ -7,6 +7,8 @@ python -m elaswave.lab.bench.parts.accelerator_checks fsdp CONTENDER SIZE
 The parts check the following. With one GPU, the workers share it, and gloo takes the place of NCCL.
 
 - `bits`: training twice is bitwise identical; Triton's kernels match torch's; padded attention needs little memory.
+- `groups`: a mixture of experts with tensor and expert parallelism loses a worker in a backward pass. Its group's
+  communicator is used from autograd's thread, too, and beside that of two stages, unless there are two or three GPUs.
 - `loop`, `layers`, `sharded`, `trainer`, `zero`: workers are killed, also while NCCL connects: nobody hangs, results
   are identical, NCCL is used again, and a replacement takes the right GPU.
 - `llama`: the same for two stages of a model of transformers, with packed documents and dropout.
@@ -50,6 +52,7 @@ from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.job import Job, loop_of
+from elaswave.lab.bench.fault_injection.campaign import MIXTURE
 from elaswave.lab.bench.parts.accelerator_stress import SLEEP_S, STRESS_FAULTS, frozen, half_dtype, stress_loop
 from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.lab.bench.workloads.workload import Workload
@@ -351,6 +354,7 @@ def learning(steps: int = 60) -> dict[str, list[float]]:
 # What workers of a job run: its events have the bits of each step.
 
 STEPS = 30
+GROUP_SIZE = 2
 BATCHES = 2  # of each rank in a step of the Trainer
 TRAINERS = {"trainer": None, "zero": {"zero_optimization": {"stage": 3}}}  # kinds of jobs, and their DeepSpeed configs
 REPLACEMENT_TIMEOUT_S = 40.0  # timeout for a lost worker to be replaced
@@ -461,7 +465,8 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
         while len(client.newest_view.members) < workers:
             client.wait_view(client.newest_view.epoch, deadline)
         is_short_of_workers = kind in STRESS_FAULTS and len(loop_of(job).workers.ids) < workers
-        if is_short_of_workers or (workers > 1 and job.member.collective_backend.used is Collectives.LINKS):
+        is_forming = collectives != Collectives.LINKS and job.member.collective_backend.used is Collectives.LINKS
+        if is_short_of_workers or is_forming:
             time.sleep(GROUP_FORMING_S)
 
     config = config_for(small=True, steps=STEPS, collectives=collectives)
@@ -478,10 +483,13 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
     else:
         if kind == "llama":
             config = config.model_copy(update={"parallelism": Parallelism(stages=min(2, workers))})
+        elif kind == "groups":
+            grid = Parallelism(stages=workers // GROUP_SIZE, tensor=GROUP_SIZE, expert=GROUP_SIZE)
+            mixture = config.model.model_copy(update={"name": f"{MIXTURE}:qwen"})
+            config = config.model_copy(update={"parallelism": grid, "model": mixture})
+        train = {"llama": _llama_steps, "loop": _custom_loop_steps}.get(kind, _pipeline_steps)
         with ew.join(config) as joined:
-            for _ in {"layers": _pipeline_steps, "llama": _llama_steps, "loop": _custom_loop_steps}[kind](
-                config, joined
-            ):
+            for _ in train(config, joined):
                 wait_for_replacements(joined)
     device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_available() else devices.CPU
     serial = devices.serial(device)

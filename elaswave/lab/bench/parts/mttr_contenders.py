@@ -335,8 +335,8 @@ class RecoveryContender:
     others."""
 
 
-def _in_stages(config: Config) -> Config:
-    parallelism = config.parallelism.model_copy(update={"stages": STAGES})
+def _in_stages(config: Config, **degrees: int) -> Config:
+    parallelism = config.parallelism.model_copy(update={"stages": STAGES, **degrees})
     return config.model_copy(update={"parallelism": parallelism})
 
 
@@ -375,6 +375,12 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         description=f"the same with {STAGES} pipeline stages",
         make=lambda config, workers, _: ElasWaveJob(_in_stages(config), workers, "layers"),
         state_bytes=lambda workers: WEIGHT_BYTES / STAGES + STATE_BYTES / workers,
+    ),
+    f"{PIPELINE}, tensor": RecoveryContender(
+        description=f"as {PIPELINE}, with tensor parallelism in pairs of workers; the step that was hit is repeated",
+        make=lambda config, workers, _: ElasWaveJob(_in_stages(config, tensor=2), workers, "layers"),
+        baseline=PIPELINE,
+        state_bytes=lambda workers: WEIGHT_BYTES / STAGES / 2 + STATE_BYTES / workers,
     ),
     LOOP: RecoveryContender(
         description="a training loop of one's own under stock torchrun: survivors compute the rest of the step that "

@@ -3,7 +3,7 @@
 import ctypes
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -41,6 +41,13 @@ class Blocks:
     A layer has 12 * width^2 parameters, without biases, so that its shards can be equal. Its forward takes `layer_s` at
     least, and its backward pass twice that.
     """
+
+    tp_plan: Mapping[str, str] = {
+        "blocks.*.attend": "colwise_qkv",
+        "blocks.*.project": "rowwise",
+        "blocks.*.widen": "colwise",
+        "blocks.*.narrow": "rowwise",
+    }
 
     def __init__(self, layers: int, width: int, layer_s: float) -> None:
         self._layers = layers
@@ -112,13 +119,13 @@ class PacedBlock(FixedTimeLayer):
 
     def compute(self, x: torch.Tensor) -> torch.Tensor:
         """Apply a pre-norm transformer block: causal self-attention, and then a feed-forward network."""
-        batch, sequence, width = x.shape
+        width = x.shape[-1]
         query, key, value = (
-            part.view(batch, sequence, HEADS, width // HEADS).transpose(1, 2)
-            for part in self.attend(functional.layer_norm(x, (width,))).split(width, dim=2)
+            part.unflatten(2, (-1, width // HEADS)).transpose(1, 2)
+            for part in self.attend(functional.layer_norm(x, (width,))).chunk(3, dim=2)
         )
         mixed = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
-        x = x + self.project(mixed.transpose(1, 2).reshape(batch, sequence, width))
+        x = x + self.project(mixed.transpose(1, 2).flatten(2))
         return x + self.narrow(functional.gelu(self.widen(functional.layer_norm(x, (width,)))))
 
 

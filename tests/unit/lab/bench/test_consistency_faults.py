@@ -1,11 +1,13 @@
 """Random schedules are functions of their seed, leave the job alive, and go through everything over seeds in a row."""
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from elaswave.base.degrees import Degrees
 from elaswave.faults.fault import Fault
 from elaswave.faults.kinds import Hold, Kill, Stop
 from elaswave.faults.scenario import load, scenario_toml
@@ -45,6 +47,8 @@ def audit(schedule: FaultSchedule, copies: int) -> int:
         held.append(set(here))
         here -= {*victims, *leavers}
         lost += len(victims)
+        groups = Counter(map(schedule.degrees.group_of, here))
+        assert schedule.degrees.group_size in groups.values(), "a group must stay complete"
         for start in (start for start in schedule.starts if start.step == step):
             coming |= set(start.ranks)
             coming |= {min(set(range(len(here) + 1)) - here) for _ in range(start.newcomers)}
@@ -63,6 +67,13 @@ def test_no_schedule_loses_the_job(
 ) -> None:
     schedule = random_faults(seed, workers, steps, faults=faults, copies=copies, standbys=standbys)
     assert audit(schedule, copies) <= len(failures_of(schedule)) <= faults
+
+
+@given(SEEDS, st.integers(2, 4), st.sampled_from([2, 4]), COPIES, st.integers(0, 2))
+@settings(deadline=None)
+def test_no_schedule_breaks_every_group(seed: int, groups: int, size: int, copies: int, standbys: int) -> None:
+    options = {"faults": 12, "copies": copies, "standbys": standbys, "degrees": Degrees(tensor=size)}
+    assert audit(random_faults(seed, groups * size, 24, **options), copies)
 
 
 @given(SEEDS, WORKERS)

@@ -25,10 +25,23 @@ def test_workers_may_have_several_devices(capsys: pytest.CaptureFixture[str]) ->
     assert "12 workers, 2 days, 1 seed" in capsys.readouterr().out
 
 
+def test_a_group_is_one_worker_that_repeats_its_interrupted_steps(tmp_path: Path) -> None:
+    def ours(*words: str) -> dict[str, float]:
+        assert main(["simulate", CONFIG, "--ranks", "48", *words, *WORDS, "--days=0.5", "--report", str(tmp_path)]) == 0
+        return json.loads((tmp_path / "report.json").read_text())["policies"]["elaswave"]
+
+    groups, devices = ours("--parallelism.tensor", "4"), ours("--devices-per-worker", "4")
+    assert groups["losses"] == devices["losses"] > 0
+    assert groups["again"] == pytest.approx(4 * devices["again"]), "all four pipelines compute it again"
+
+
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (("--ranks", "2"), "--ranks = 2: give at least 3 workers"),
+        (("--ranks", "2"), "--ranks = 2: give at least 3,"),
+        (("--ranks", "5", "--parallelism.tensor", "2"), "--ranks = 5: give at least 6,"),
+        (("--ranks", "24", "--parallelism.tensor", "4", "--per-node", "2"), "--per-node = 2: give a multiple of 4"),
+        (("--ranks", "24", "--parallelism.tensor", "4", "--devices-per-worker", "2"), "leave it out: a group has 4"),
         (("--ranks", "24", "--seeds", "0"), "--seeds = 0: give a positive number"),
         (("--ranks", "24", "--devices-per-worker", "3"), "--devices-per-worker = 3: must divide --per-node = 8"),
         (("--ranks", "24", "--parallelism.stages", "9"), "parallelism.stages = 9: the model has 6 layers"),
