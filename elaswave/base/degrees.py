@@ -15,6 +15,11 @@ No plan changes which micro-batches meet in a round, so no bit depends on which 
 from dataclasses import dataclass
 from functools import cached_property
 
+from elaswave.base.grouping import grouped
+from elaswave.base.topology import View
+
+GROUP_SIZE = "group_size"  # key in the address of a worker whose job has groups
+
 
 @dataclass(frozen=True, kw_only=True)
 class Degrees:
@@ -59,3 +64,9 @@ class Degrees:
 
 
 NO_GROUPS = Degrees()
+
+
+def complete_groups(view: View, degrees: Degrees) -> list[int]:
+    """Return the index of the first member of each group that has all its ranks."""
+    by_group = grouped((degrees.group_of(rank), member) for member, rank in enumerate(view.ranks()))
+    return [members[0] for members in by_group.values() if len(members) == degrees.group_size]

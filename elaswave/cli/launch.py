@@ -22,6 +22,7 @@ from elaswave.config import Config, check_file, load
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
 from elaswave.engines.pipeline.data.sources import refuse_newer_files
 from elaswave.engines.pipeline.models.completion import complete
+from elaswave.engines.pipeline.planner.scheduler import check_workers
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
 from elaswave.faults.scenario import replay_in
@@ -93,6 +94,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     run = run_folder.future_folder(parent, config.run.name) if is_auto else None
     config = complete(config, run)
     preflight.check_config(config)
+    check_workers(config, max(arguments.workers, config.elasticity.min_workers))
     overrides = [*overrides, *_resume_override(config)]
     if replay is not None:
         check_replay(replay, config.checkpoint)

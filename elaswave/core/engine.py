@@ -125,6 +125,13 @@ class Engine:
         """
         return {}
 
+    def await_needed_workers(self) -> View | None:
+        """Wait for further workers if the members of the entered view can't train; return the view with them.
+
+        Collective. Returns None if they can train, and raises an error if nobody comes.
+        """
+        return None
+
     def describe_plan(self) -> str:
         """Describe the current plan in a few words, for the report."""
         return ""

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from elaswave.base import topology
 from elaswave.base.clock import Deadline
+from elaswave.base.degrees import GROUP_SIZE
 from elaswave.base.log import log
 from elaswave.base.processes import started_ticks
 from elaswave.communicator.dynamic import Communicator
@@ -148,6 +149,8 @@ def take_rank(member: Member) -> None:
         address = {**communicator.address, **entry.address_entries(member)}
         if member.ownership.has_folders:
             address[topology.LEASES_FOLDER] = True
+        if (group_size := config.parallelism.degrees.group_size) > 1:
+            address[GROUP_SIZE] = group_size
         resumes = member.restart.follows_lost_state
         client.join(address=address, config_digest=config_digest, versions=facts, deadline=deadline, resumes=resumes)
     else:

@@ -124,6 +124,8 @@ def _enter_view(
             return newer_view
         if not engine.takes_newcomers and (newer_view := wait_for_standby(member, view)):
             return newer_view
+        if newer_view := engine.await_needed_workers():
+            return newer_view
     fields = engine.restore(phases_s, is_intact=is_intact)  # RESTORE, MIGRATE, RESUME
 
     member.views.note_recovered()
@@ -179,7 +181,8 @@ def _replan_or_await_replacement(member: Member, recovery: Recovery, view: View)
         member.timings.note_loop_left()
 
     # 3. Wait now if at all: no state has moved yet, and with the replacement it moves once, not twice.
-    recovery.choice, recovery.reason_of_choice = choose_replacement(timings, recovery.before, view)
+    degrees = member.config.parallelism.degrees
+    recovery.choice, recovery.reason_of_choice = choose_replacement(timings, recovery.before, view, degrees)
     if recovery.choice is Choice.WAIT:
         newer_view = ReplacementWait.to_save_time(member, PATIENCE * (timings.arrival_s or 0.0)).next_view()
         if newer_view is not None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.degrees import NO_GROUPS, Degrees, complete_groups
 from elaswave.base.formatting import counted, numbered
 from elaswave.base.topology import View, absent_from, lost_between
 from elaswave.communicator.reports import gather_rows
@@ -103,13 +104,15 @@ def _median_s(times_us: Sequence[int]) -> float | None:
     return median(measured_us) / 1e6 if measured_us else None
 
 
-def choose_replacement(timings: MedianTimings, before: View | None, view: View) -> tuple[Choice | None, str]:
+def choose_replacement(
+    timings: MedianTimings, before: View | None, view: View, degrees: Degrees = NO_GROUPS
+) -> tuple[Choice | None, str]:
     """Choose whether to wait for failed workers' replacements or to go on with fewer; return that with a reason.
 
     The choice is None if no member has failed or is being replaced.
 
     Each choice is rated by when the run would finish. Without measurements, at the first failure, nobody is waited for.
-    A step with fewer members is assumed to take longer in proportion.
+    A step with fewer members in complete groups is assumed to take longer in proportion.
 
     The text promises no replacement, since a view is often published before the agent decides not to restart a rank.
     """
@@ -122,12 +125,15 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
     continuing = f"continuing with {counted(num_members, 'worker')}"
     if timings.arrival_s is None or timings.step_s is None:
         return Choice.SHRINK, continuing
+    num_computing = len(complete_groups(view, degrees)) * degrees.group_size
     outlook = RecoveryEstimates(
         steps_left=timings.steps_left,
         arrival_s=timings.arrival_s,
         step_full_s=timings.step_s,
         step_now_s=float("inf"),
-        step_shrunk_s=timings.step_s * (num_members + len(view.coming)) / num_members,
+        step_shrunk_s=timings.step_s * (num_members + len(view.coming)) / num_computing
+        if num_computing
+        else float("inf"),
         shrink_s=timings.shrink_s or 0.0,
         admit_s=timings.admit_s or 0.0,
     )

@@ -121,6 +121,7 @@ def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tup
         for member in members
         if (not fault.ranks or member.rank in fault.ranks)
         and (fault.stage is None or member.stage == fault.stage)
+        and (fault.group is None or member.group == fault.group)
         and (fault.node is None or nodes.index(member.node_id) == fault.node)
         and (fault.holder is None or fault.holder in member.copied_ranks)
     ]

@@ -246,7 +246,7 @@ class ExternalInjector:
     def _request_self_injection(self, fault: Fault, name: str, ranks: tuple[int, ...]) -> None:
         """Ask the workers at `ranks`, by a file in the run folder, to inject a fault into themselves."""
         due_now = {"ranks": ranks, "step": self.run.step + 1, "nth": 1 if fault.after else fault.nth}
-        cleared = ("stage", "node", "holder", "random", "after", "every_s", "every_steps", "times", "until")
+        cleared = ("stage", "group", "node", "holder", "random", "after", "every_s", "every_steps", "times", "until")
         request = fault.model_copy(update=due_now | dict.fromkeys(cleared) | {"delay_s": 0.0})
         request_faults(self.run_folder, name, Scenario(fault=(request,)))
 

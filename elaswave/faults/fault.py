@@ -79,6 +79,7 @@ class Limits:
     steps: int
     copies: int
     free_bytes: int  # on the disk of the run folder
+    group_size: int = 1
     model_name: str = ""  # see `MISSING_POINTS`
 
 
@@ -110,6 +111,8 @@ class Fault(Section):
     """Ranks of the victims."""
     stage: int | None = Field(default=None, ge=0)
     """Hit the workers that compute this pipeline stage."""
+    group: int | None = Field(default=None, ge=0)
+    """Hit the workers of this tensor- or expert-parallel group of a pipeline; groups count in order of their ranks."""
     node: int | None = Field(default=None, ge=0)
     """Hit the workers on this node; nodes count in order of their lowest rank."""
     holder: int | None = Field(default=None, ge=0)
@@ -205,6 +208,9 @@ class Fault(Section):
             yield "random", _job_size_text(job.workers, "workers")
         yield from index_refusals("node", self.node, job.agents, "agents")
         yield from index_refusals("stage", self.stage, job.stages, "stages")
+        yield from index_refusals("group", self.group, job.workers // job.group_size, "groups")
+        if self.group is not None and job.group_size == 1:
+            yield "group", "the job has none, as parallelism.tensor and parallelism.expert are 1; name ranks"
         yield from index_refusals("micro_batch", self.micro_batch, job.micro_batches, "micro-batches")
         yield from self.refusals_for_engine(job.model_name)
         if self.step > job.steps:
@@ -314,7 +320,9 @@ class Fault(Section):
 
     def _victim_refusals(self) -> Iterator[Refusal]:
         """Yield the key and the remedy for each mistake in how the fault chooses its victims."""
-        selectors = [key for key in ("ranks", "stage", "node", "holder") if getattr(self, key) not in (None, ())]
+        selectors = [
+            key for key in ("ranks", "stage", "group", "node", "holder") if getattr(self, key) not in (None, ())
+        ]
         victim_keys = [*selectors, *(["random"] if self.random is not None else [])]
         if self.victim is not Victim.WORKER and not self.hits_agents:
             yield "victim", f"what = '{self.what}' happens to workers; agents can be killed, stopped or terminated"
@@ -322,7 +330,7 @@ class Fault(Section):
             reason = "there is one coordinator" if self.has_victims else f"what = '{self.what}' is not done to workers"
             yield from ((key, f"{reason}: leave it out") for key in victim_keys)
         elif not victim_keys:
-            yield "ranks", "name the victims, or choose them by stage, node, holder or random"
+            yield "ranks", "name the victims, or choose them by stage, group, node, holder or random"
         if len(selectors) > 1:
             yield selectors[1], f"the victims are chosen by {selectors[0]} already"
 
@@ -397,7 +405,7 @@ class Fault(Section):
         return schema
 
 
-_NOT_IN_EXTRA_FIELDS = {"what", "ranks", "stage", "node", "holder", "random", "step", "phase", "spare_by"}
+_NOT_IN_EXTRA_FIELDS = {"what", "ranks", "stage", "group", "node", "holder", "random", "step", "phase", "spare_by"}
 _NOT_IN_EXTRA_FIELDS |= {"after", "delay_s", "every_steps", "every_s", "times"}
 
 

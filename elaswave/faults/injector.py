@@ -215,10 +215,12 @@ def member_roles(job: Member) -> list[RankState]:
         holders = job.engine.plan.holders(job.config.snapshot.copies)
     else:
         return []
+    degrees = job.config.parallelism.degrees
     return [
         RankState(
             rank=member.rank,
             node_id=member.node_id,
+            group=degrees.group_of(member.rank) if degrees.group_size > 1 else None,
             stage=stage_of.get(index),
             copied_ranks=frozenset(
                 view.members[shard].rank for shard, keepers in enumerate(holders) if index in keepers

@@ -190,5 +190,6 @@ def limits_of(config: Config, run_folder: Path, workers: int, agents: int, hosts
         steps=config.training.steps,
         copies=config.snapshot.copies,
         free_bytes=shutil.disk_usage(existing).free,
+        group_size=config.parallelism.degrees.group_size,
         model_name=config.model.name,
     )

@@ -6,6 +6,15 @@ a spare only while its node has a worker in the job. The report lists the surviv
 
 from dataclasses import dataclass
 
+from elaswave.base.degrees import Degrees
+from elaswave.run.event_reading import as_integer, as_mapping
+
+
+def degrees_in(config: object) -> Degrees:
+    """Return the degrees of tensor and expert parallelism in the config of a run's first event."""
+    parallelism = as_mapping(as_mapping(config).get("parallelism"))
+    return Degrees(**{key: max(1, as_integer(parallelism.get(key)) or 1) for key in ("tensor", "expert")})
+
 
 @dataclass(frozen=True, slots=True)
 class Agent:
@@ -29,6 +38,7 @@ class RankState:
     step: int = 0  # last committed step, at `committed_t`; 0 before its first
     committed_t: float | None = None
     step_s: float | None = None
+    group: int | None = None  # None without tensor or expert parallelism
     stage: int | None = None  # this and the next two: from the newest plan
     layers: tuple[tuple[int, int], ...] = ()  # ranges: start, stop
     micro_batches: int | None = None

@@ -35,10 +35,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from statistics import median
 
+from elaswave.base.degrees import NO_GROUPS, Degrees
 from elaswave.base.formatting import counted, time_left
 from elaswave.config import ENDLESS
 from elaswave.reports.held_out import held_out_line
-from elaswave.reports.ranks import Agent, RankState
+from elaswave.reports.ranks import Agent, RankState, degrees_in
 from elaswave.reports.rate_meter import USUAL_STEPS, RateMeter, StepRecord, downsample
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.slowdowns import InjectedSlowdowns, Slowdown
@@ -68,6 +69,7 @@ _STATUS_AT_END: dict[str, RunStatus] = {
 class RunState:
     """What is known of a run, as of its newest event; inside a worker, from the worker's own events."""
 
+    degrees: Degrees = NO_GROUPS
     total_steps: int = 0  # of the whole run, 0 when unknown; of a script with several loops, up to this one's end
     loop: int = 0  # number of the script's loop; 0 while that may be the whole training
     num_workers: int = 0
@@ -282,6 +284,7 @@ class RunState:
         training = as_mapping(as_mapping(event.get("config")).get("training"))
         steps = int(training.get("steps") or 0)
         self.rate_meter.samples_per_step = int(training.get("train_batch_size") or 0)
+        self.degrees = degrees_in(event.get("config"))
         self.total_steps = (steps if steps < ENDLESS else 0) or self.total_steps
         self.num_workers = int(event.get("workers") or 0)
         return f"started with {counted(self.num_workers, 'worker')}", Tone.DETAIL
@@ -387,6 +390,7 @@ class RunState:
         stage = event.get("stage")
         rank_state.phase = ""
         rank_state.copied_ranks = frozenset(event.get("keeps") or ())
+        rank_state.group = self.degrees.group_of(rank_state.rank) if self.degrees.group_size > 1 else None
         rank_state.stage = None if stage is None or int(stage) < 0 else int(stage)
         rank_state.layers = tuple((int(start), int(stop)) for start, stop in event.get("layers") or ())
         rank_state.micro_batches = None if event.get("micro_batches") is None else int(event["micro_batches"])

@@ -16,10 +16,12 @@ from enum import StrEnum
 from itertools import groupby, zip_longest
 from statistics import median
 
+from elaswave.base.degrees import Degrees
 from elaswave.base.formatting import numbered
 from elaswave.base.grouping import grouped
 from elaswave.config.layers import Planner
 from elaswave.reports.history import History
+from elaswave.reports.ranks import degrees_in
 from elaswave.reports.slowdowns import Slowdown
 from elaswave.reports.steps import Rate
 from elaswave.run.event_fields import Commit, Recovered, Replanned, Slow
@@ -88,6 +90,7 @@ class Throughput:
     periods: tuple[Period, ...]
     rate: float | None  # over all periods, with the time that the changes have cost
     healthy_rate: float | None  # with as many workers as at the start, no straggler, and no fault that slows it down
+    degrees: Degrees
 
     def share_of_healthy(self, rate: float | None) -> float | None:
         return rate / self.healthy_rate if rate and self.healthy_rate else None
@@ -106,7 +109,8 @@ def throughput_of(history: History, rates: Sequence[Rate]) -> Throughput:
     """Return a run's rate in each period between two changes, overall, and while healthy; `rates` are its steps'."""
     periods = tuple(_periods(history, {rate.step: rate for rate in rates}))
     healthy_rate = _healthy_rate(periods, rates, history.first_size, _detection_steps(history)) if periods else None
-    return Throughput(periods=periods, rate=_overall_rate(periods), healthy_rate=healthy_rate)
+    degrees = degrees_in(history.config)
+    return Throughput(periods=periods, rate=_overall_rate(periods), healthy_rate=healthy_rate, degrees=degrees)
 
 
 def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
@@ -238,11 +242,13 @@ def _causes(
     gone = before.shares.keys() - after.shares.keys()
     slowed = {worker for worker, _ in after.slowdowns.items() - before.slowdowns.items()}
     factor = max((after.slowdowns[worker] for worker in slowed), default=1.0)
+    idle = {worker for worker, share in after.shares.items() if share.stage is None}
     changes = (
         (Change.FAILURE, gone & dead, "died"),
         (Change.LEAVE, gone - dead - slow, "left"),
         (Change.STRAGGLER, (gone - dead) & slow, "left for being slow"),
         (Change.JOIN, after.shares.keys() - before.shares.keys(), "joined"),
+        (Change.NEW_PLAN, {worker for worker, share in before.shares.items() if share.layers} & idle, "became idle"),
         (Change.STRAGGLER, slowed, f"found {'up to ' * (len(slowed) > 1)}{factor:.3g}x slower"),
         (Change.NORMAL_SPEED, before.slowdowns.keys() - after.slowdowns.keys() - gone, "back to normal speed"),
     )

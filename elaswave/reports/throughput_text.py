@@ -38,7 +38,7 @@ def _cells(period: Period, throughput: Throughput, unit: str) -> dict[str, str]:
         "steps": min_to_max((period.first_step, period.last_step)),
         "workers": str(len(period.shares)),
         "layers": layers_text(period.shares) or NO_VALUE,
-        "micro-batches": micro_batches_text(period.shares),
+        "micro-batches": micro_batches_text(period.shares, throughput.degrees),
         f"{unit}/s": NO_VALUE if period.rate is None else rate_number(period.rate),
         "of healthy": NO_VALUE if share is None else percent(share),
         "MHz": NO_VALUE if clocks is None else min_to_max((clocks.min_mhz, clocks.max_mhz)),
@@ -52,7 +52,11 @@ def period_notes(throughput: Throughput, rows_max: int) -> list[str]:
     periods = throughput.periods
     clocks = [period.clocks for period in periods if period.clocks]
     notes = []
-    if any(len({share.stage for share in period.shares}) > 1 for period in periods):
+    if (degrees := throughput.degrees).group_size > 1:
+        notes.append(
+            f"Stages are divided by |, their groups by +; a group has {degrees.group_size} workers, with {degrees}."
+        )
+    elif any(len({share.stage for share in period.shares}) > 1 for period in periods):
         notes.append("Stages are divided by |, their workers by +.")
     if any(clock.simulated for clock in clocks):
         notes.append("Clocks are simulated.")

@@ -22,6 +22,7 @@ COLUMNS = (
     "state",
     "step",
     "step time",
+    "group",
     "stage",
     "layers",
     "micro-batches",
@@ -31,7 +32,7 @@ COLUMNS = (
     "last news",
 )
 LEFT_ALIGNED = ("state", "layers", "device", "last news")  # left-aligned columns
-OMITTED_FIRST = ("device", "stage", "step time", "layers", "micro-batches", "clock")  # on a narrow screen
+OMITTED_FIRST = ("device", "group", "stage", "step time", "layers", "micro-batches", "clock")  # on a narrow screen
 NO_VALUE = "-"  # a column that has nothing else is omitted
 NEWS_WIDTH = 16  # minimum width of the last column
 
@@ -124,6 +125,7 @@ def _cells(run: LiveRun, rank_state: RankState, state: str) -> dict[str, Text]:
         describe_activity(run, rank_state, state),
         f"{rank_state.step or '-'}",
         duration(rank_state.step_s),
+        "-" if rank_state.group is None else f"{rank_state.group}",
         "-" if rank_state.stage is None else f"{rank_state.stage}",
         ranges_text(rank_state.layers) or "-",
         "-" if rank_state.micro_batches is None else f"{rank_state.micro_batches}",

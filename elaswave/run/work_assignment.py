@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from elaswave.base.degrees import Degrees
 from elaswave.base.formatting import min_to_max, numbered, ranges_text
 from elaswave.base.grouping import grouped
 
@@ -32,10 +33,12 @@ def layers_text(assignments: Sequence[WorkAssignment]) -> str:
     return " | ".join(" or ".join(map(ranges_text, variants)) for variants in layers_by_stage)
 
 
-def micro_batches_text(assignments: Sequence[WorkAssignment]) -> str:
-    """List the workers' micro-batches by stage, as in `8+8 | 16`."""
+def micro_batches_text(assignments: Sequence[WorkAssignment], degrees: Degrees) -> str:
+    """List the micro-batches of the workers, or of their groups, by stage, as in `8+8 | 16`."""
+    firsts = [assignment for assignment in assignments if not degrees.position_of(assignment.rank)]
     return " | ".join(
-        _counts_text([assignment.micro_batches for assignment in stage]) for stage in by_stage(assignments)
+        _counts_text([first.micro_batches and first.micro_batches * degrees.round_size for first in stage])
+        for stage in by_stage(firsts)
     )
 
 
@@ -61,9 +64,13 @@ def _stages_and_layers(assignments: Sequence[WorkAssignment]) -> set[tuple[int |
     return {(stage, layer) for stage, layer_range in ranges for layer in range(*layer_range)}
 
 
-def new_plan_line(step: int, before: Sequence[WorkAssignment], after: Sequence[WorkAssignment]) -> str:
+def new_plan_line(
+    step: int, before: Sequence[WorkAssignment], after: Sequence[WorkAssignment], degrees: Degrees
+) -> str:
     """Tell the plan that holds from a step on, and which layers it has moved."""
     moved = moved_layers(before, after)
     change = f"{numbered('layer', moved)} moved; " if moved else ""
     layers = f"layers {layers_text(after)}, " if moved or len(by_stage(after)) > 1 else ""
-    return f"{change}the plan from step {step}: {layers}micro-batches {micro_batches_text(after)}"
+    idle = [assignment.rank for assignment in after if assignment.stage is None]
+    waiting = f"; {numbered('rank', idle)} idle" if idle else ""
+    return f"{change}the plan from step {step}: {layers}micro-batches {micro_batches_text(after, degrees)}{waiting}"

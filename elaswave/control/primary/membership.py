@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from elaswave.base.degrees import GROUP_SIZE
 from elaswave.base.formatting import counted
 from elaswave.base.grouping import grouped
 from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, View, ViewMember, is_loopback
@@ -257,7 +258,10 @@ def _first_view(state: MembershipState) -> tuple[View | None, str]:
     missing = missing_to_form(state)
     if missing is not None:
         return None, missing
-    members = tuple(_member(rank, node, worker) for rank, (node, worker) in enumerate(_ready_workers(state)))
+    ready = _ready_workers(state)
+    ranks = assign_ranks(ready, (), ())
+    joined = (_member(ranks[worker.worker_id], node, worker) for node, worker in ready)
+    members = tuple(sorted(joined, key=lambda member: member.rank))
     reason = f"formed with {counted(len(members), 'worker')} on {counted(len(_live_nodes(state)), 'node')}"
     paused = len(members) < state.min_workers
     main, _ = _succession(state, members)
@@ -337,8 +341,8 @@ def assign_ranks(
 ) -> dict[str, int]:
     """Return a rank for each joiner, by worker id.
 
-    A joiner gets its predecessor's rank, or else the lowest one lost on its own node, the lowest free one, or a new
-    one.
+    A joiner gets its predecessor's rank, or else the lowest one lost on its own node, or else the lowest free one that
+    keeps its group on one host.
     """
     rank_of_lost = {vacancy.worker_id: vacancy.rank for vacancy in free}
     ranks: dict[str, int] = {}
@@ -350,9 +354,28 @@ def assign_ranks(
     for node, worker in joiners:
         if worker.worker_id not in ranks and (of_its_node := free_by_node.get(node.entry.node_id)):
             ranks[worker.worker_id] = of_its_node.pop(0)
-    highest_rank = max([member.rank for member in staying] + [vacancy.rank for vacancy in free], default=-1)
-    remaining = itertools.chain(sorted(itertools.chain(*free_by_node.values())), itertools.count(highest_rank + 1))
-    return ranks | {worker.worker_id: next(remaining) for _, worker in joiners if worker.worker_id not in ranks}
+    hosts = {member.rank: member.host_id for member in staying}
+    hosts |= {ranks[worker.worker_id]: node.entry.host_id for node, worker in joiners if worker.worker_id in ranks}
+    lowest = 0
+    for node, worker in joiners:
+        if worker.worker_id not in ranks:
+            lowest = next(rank for rank in itertools.count(lowest) if rank not in hosts)
+            rank = next(rank for rank in itertools.count(lowest) if _may_take(rank, node, worker, hosts))
+            ranks[worker.worker_id] = rank
+            hosts[rank] = node.entry.host_id
+    return ranks
+
+
+def _may_take(rank: int, node: NodeState, worker: WorkerRecord, hosts: Mapping[int, str]) -> bool:
+    """Return whether a rank is free, and its group has no member on another host; `hosts` has those of the others.
+
+    The workers of a node that is too small for a group of its own may complete any.
+    """
+    size = worker.join.address.get(GROUP_SIZE)
+    if not (isinstance(size, int) and 1 < size <= node.report.expected_workers):
+        return rank not in hosts
+    mates = range(rank - rank % size, rank - rank % size + size)
+    return rank not in hosts and all(hosts[mate] == node.entry.host_id for mate in mates if mate in hosts)
 
 
 def ranks_with_replacement(

@@ -303,9 +303,9 @@ class CorruptionChecker:
         )
         if not teams:
             return None
-        reference = reference_of([team[0] for team in teams.values()])
+        reference = reference_of([max(team, key=lambda testimony: testimony.seniority) for team in teams.values()])
         # The team with the most common result is the reference for the others' recorded operations.
-        witnesses = next(team for team in teams.values() if team[0] is reference)
+        witnesses = next(team for team in teams.values() if reference in team)
         differences = self._compare_operations(workers, evidence, [witness.worker_id for witness in witnesses])
         compared_teams = [
             [replace(testimony, divergence=differences[testimony.worker_id].divergence) for testimony in team]

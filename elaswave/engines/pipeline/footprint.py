@@ -64,11 +64,13 @@ def check_size(config: Config, *, is_on_cpu: bool) -> None:
         saved = [layer.saved for layer in layers]
         of_stage = 0 if config.training.activation_checkpointing else sum(saved) // config.parallelism.stages
         needed = held * TRAINED_BYTES_MIN + max(*saved, of_stage)
+    group_size = config.parallelism.degrees.group_size
+    needed //= group_size
     if needed > (available := _memory_of_process()):
         why = f"a worker needs more than {needed / 2**30:,.1f} GiB of memory, and may have {available / 2**30:,.1f}"
         raise ConfigError("model", sizes, f"{why}; use smaller sizes, more stages, or more memory")
     timeout_s = config.elasticity.collective_timeout_s
-    if is_on_cpu and is_transformer and (pass_s := _micro_batch_flops(config) / THREAD_FLOPS) > timeout_s:
+    if is_on_cpu and is_transformer and (pass_s := _micro_batch_flops(config) / group_size / THREAD_FLOPS) > timeout_s:
         why = f"one micro-batch takes about {pass_s:,.0f} s on a CPU, and workers wait for {timeout_s:g}"
         raise ConfigError("model", sizes, f"{why}; use smaller sizes or GPUs, or raise elasticity.collective_timeout_s")
 

@@ -99,6 +99,9 @@ class OptimizerHandle:
         # An optimizer such as EWC says by `measures` in which steps it needs squared per-sample gradients.
         self.measures: Callable[[int], bool] | None = getattr(tiny_optimizer(make, chosen_groups), "measures", None)
         if self.measures is not None:
+            if (degrees := config.parallelism.degrees).group_size > 1:
+                why = "the optimizer squares each sample's gradient, of which a group has only parts; leave these out"
+                raise ConfigError("parallelism", str(degrees), why)
             check_squares(config)
             model.stage.enable_squares(self.measures, config.training.train_batch_size)
         self._settings = self._describe_settings()

@@ -66,6 +66,10 @@ class Origin:
     filled: LocalShards | None = None
     is_intact: bool = False
 
+    def served_by(self, worker_id: str) -> dict[int, Part]:
+        """Return the shards for which this worker was chosen among their holders."""
+        return {shard: self.parts[shard] for shard, server in enumerate(self.servers) if server == worker_id}
+
 
 class OriginChooser:
     """Chooses the state that one recovery restores, with all members of its `plan`."""
@@ -229,10 +233,9 @@ def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> tor
 
 def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
     """Digest the shards of the state to restore that this worker was chosen to verify; return them by shard."""
+    bounds = stage.layers.parameter_table.unit_bounds
     return {
-        shard: digest_part(origin.parts[shard], stage.layers.parameter_table.unit_bounds, stage.weights.dtype)
-        for shard, server in enumerate(origin.servers)
-        if server == worker_id
+        shard: digest_part(part, bounds, stage.weights.dtype) for shard, part in origin.served_by(worker_id).items()
     }
 
 

@@ -48,7 +48,7 @@ class PlanAnnouncer:
         before = shares_of(old_plan, old_ranks)
         after = shares_of(plan, self._ranks)
         if after != before:
-            message = new_plan_line(step, before, after)
+            message = new_plan_line(step, before, after, plan.degrees)
             tell(
                 member.recorder,
                 Replanned,

@@ -59,16 +59,17 @@ def find_remaining_work(
 ) -> RemainingWork:
     """Find the layers and micro-batches of an interrupted step whose gradients are lost, and assign them anew.
 
-    If the step was computed with damaged weights, nothing of it is kept. `scales` are those of the restored version. A
-    member may have newer ones, if the step was about to be computed again with them; only sums in the newest scales are
-    kept.
+    Nothing is kept of a step that was computed with damaged weights, or by groups, whose members may have summed
+    different passes. `scales` are those of the restored version. A member may have newer ones, if the step was about to
+    be computed again with them; only sums in the newest scales are kept.
     """
+    keeps_sums = not had_damaged_weights and plan.degrees.group_size == 1
     num_layers = len(costs)
     kept: dict[int, set[int]] = {task.micro_batch: set() for task in plan.tasks}
     reported_scales = [report.scales for report in reports if report.step == version and not had_damaged_weights]
     scales = max([scales, *reported_scales], key=lambda candidate: candidate.changes)
     # By member: whether its gradient sums are still valid.
-    is_kept = [report.step == version and not had_damaged_weights and report.scales == scales for report in reports]
+    is_kept = [report.step == version and keeps_sums and report.scales == scales for report in reports]
     for report in compress(reports, is_kept):
         for micro_batch, spans in report.gradient_spans.items():
             layers = set(chain.from_iterable(range(start, stop) for start, stop in spans))
@@ -89,7 +90,8 @@ def find_remaining_work(
     return RemainingWork(
         tasks=tasks,
         discards_sums=not is_kept[member] or not any(reports[member].gradient_spans.values()),
-        recomputed=sum(task.segments[0].member == member for task in tasks if task.micro_batch in repeated),
+        recomputed=plan.degrees.round_size
+        * sum(task.segments[0].member == member for task in tasks if task.micro_batch in repeated),
         recomputed_share=(lost_next_step + sum(repeated.values())) / (PASSES * sum(costs) * len(plan.tasks)),
         computed_passes=computed_passes,
         scales=scales,

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elaswave.base.degrees import GROUP_SIZE
 from elaswave.base.topology import LOOPBACK_ONLY, View, ViewMember
 from elaswave.control.detector import NodeLiveness
 from elaswave.control.primary.admission import Admission
@@ -464,3 +465,25 @@ def test_workers_wait_for_the_rest_of_their_node_only_if_it_is_new_and_only_for_
     assert admission.with_delayed_joiners(10.0, joining, 5.0).waiting == {"y"}
     assert admission.with_delayed_joiners(14.0, joining, 5.0).waiting == {"y"}
     assert admission.with_delayed_joiners(15.0, joining, 5.0).waiting == set()
+
+
+def in_groups(name, count, index=0):
+    """A node whose new workers form groups of two."""
+    join = Join(address={GROUP_SIZE: 2})
+    return node(name, [replace(record(f"{name}{n}", n), join=join) for n in range(count)], index=index)
+
+
+def test_a_job_forms_with_each_group_on_one_host():
+    new, _ = next_view(0, state(None, in_groups("a", 3), in_groups("b", 4, 1)))
+    assert new.ranks_by_worker() == {"a0": 0, "a1": 1, "a2": 2, "b0": 4, "b1": 5, "b2": 6, "b3": 7}
+
+
+@pytest.mark.parametrize(
+    ("newcomers", "ranks"),
+    [(in_groups("c", 2), [4, 5]), (in_groups("a", 2), [1, 4]), (in_groups("c", 1), [1])],
+    ids=["of another host", "of the same host", "too few for a group"],
+)
+def test_newcomers_complete_a_group_of_another_host_only_if_they_can_form_none(newcomers, ranks):
+    staying = [member(0, "m0"), member(2, "m2"), member(3, "m3")]
+    joiners = [(newcomers, worker) for worker in newcomers.report.workers]
+    assert [*assign_ranks(joiners, [Vacancy(rank=1, worker_id="m1", node_id="gone")], staying).values()] == ranks

@@ -7,6 +7,7 @@ import pytest
 from support.events import CONFIG, START_T, Kill, MadeUpRun, as_json, write_run
 from support.pages import texts_of
 
+from elaswave.base.degrees import NO_GROUPS
 from elaswave.cli.main import main
 from elaswave.cli.report import facts
 from elaswave.engines.pipeline.plan_changes import REPEAT_STEPS, PlanAnnouncer
@@ -277,6 +278,7 @@ def test_one_survivor_tells_a_new_plan_also_if_the_lowest_rank_is_new():
         ranks = [share.rank for share in shares]
         plan = SimpleNamespace(
             epoch=epoch,
+            degrees=NO_GROUPS,
             worker_ids=[*map(str, ranks)],
             stage_of=lambda: dict(enumerate(share.stage for share in shares)),
             layers=[range(*share.layers[0]) for share in shares],

@@ -1,11 +1,13 @@
 """Measure the layers of this worker while it trains, with two clock readings per pass.
 
 Times are wall times: a worker counts as slow if its work is late, for whatever reason. Messages contain the time of
-sending: if a host's clock is ahead, messages from it seem faster, and those to it slower.
+sending: if a host's clock is ahead, messages from it seem faster, and those to it slower. Exchanges within a group
+don't count, or the mates of a straggler would seem as slow as it is.
 """
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import torch
@@ -25,7 +27,7 @@ class LayerTimer:
 
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
         """Set up the timing of each layer's forward and backward passes, by which the planner balances the stages."""
-        self.now = clock.monotonic
+        self.now = self._monotonic = clock.monotonic
         self._wall = clock.wall
         self._new_passes: list[tuple[PassKey, float, float]] = []  # of the open step, with seconds and work
         self._sums: dict[PassKey, list[float]] = {}  # seconds and work of committed steps
@@ -82,6 +84,11 @@ class LayerTimer:
             self._split_by_layer(kind, start, stop, began, ended)
         if kind == FORWARD:
             self._timed_segments.add(start)
+
+    def skip_since(self, began: float) -> None:
+        """Leave the time since `began` out of all measurements, by setting this timer's clock back."""
+        skipped_s = self._monotonic() - began
+        self.now = lambda: self._monotonic() - skipped_s
 
     def wall_ns(self) -> int:
         return round(1e9 * self._wall())
@@ -170,6 +177,7 @@ class DeviceLayerTimer(LayerTimer):
         self.now = self._record_event  # in place of the host's clock, as the host runs ahead of the device
         self._events: list[torch.Event] = []  # this step's timing events; a "time" is an index into these
         self._passes: list[_TimedPass] = []  # passes whose events `commit` will turn into seconds
+        self._skipped = set[int]()  # events whose time since the one before doesn't count
 
     def _record_event(self) -> float:
         """Record a timing event on the device, and return its index, which stands for the time until `commit`."""
@@ -183,6 +191,10 @@ class DeviceLayerTimer(LayerTimer):
         super().begin(is_whole_step=is_whole_step)
         self._events = []
         self._passes = []
+        self._skipped.clear()
+
+    def skip_since(self, began: float) -> None:
+        self._skipped.update(range(int(began) + 1, int(self.now()) + 1))
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
         """Record a pass as `LayerTimer.note_pass` does, but by device events, which `commit` turns into seconds."""
@@ -196,6 +208,9 @@ class DeviceLayerTimer(LayerTimer):
     def commit(self) -> None:
         """Convert the step's events to seconds, and add them to the sums. The device must have finished the step."""
         times = [self._events[0].elapsed_time(event) / 1e3 for event in self._events]
+        if self._skipped:
+            gaps = [(end - start) * (n not in self._skipped) for n, (start, end) in enumerate(pairwise(times), 1)]
+            times = [*accumulate(gaps, initial=0.0)]
         for timed_pass in self._passes:
             began = times[timed_pass.began]
             ended = times[timed_pass.ended]

@@ -335,12 +335,17 @@ def clocks_of(
     peer_slowdowns = slowdowns or [1.0] * len(timetable.busy)
     step_end = step_time_function(timetable, plan.tasks, costs, plan.message)
     return choose(
-        [busy * by_peers for busy, by_peers in zip(timetable.busy, peer_slowdowns, strict=True)],
+        [
+            busy * by_peers
+            for busy, by_peers in zip(plan.largest_in_groups(timetable.busy), peer_slowdowns, strict=True)
+        ],
         available.range_mhz,
         profile_of(settings, available.nominal_mhz),
         boost=settings.boost,
         tolerance=settings.tolerance,
         step_s=lambda clocks: step_end(
-            [by_clock * by_peers for by_clock, by_peers in zip(clocks, peer_slowdowns, strict=True)]
+            plan.largest_in_groups(
+                [by_clock * by_peers for by_clock, by_peers in zip(clocks, peer_slowdowns, strict=True)]
+            )
         ),
     )

@@ -102,3 +102,16 @@ def test_only_the_first_pass_of_a_segment_is_timed_by_layer(timer: LayerTimer, c
     assert timer.should_time_layers(2)
     timer.begin(is_whole_step=True)
     assert timer.should_time_layers(0)
+
+
+def test_the_wait_for_a_mate_counts_for_no_layer(timer: LayerTimer, clock: SetClock):
+    began = timer.now()
+    for layer, seconds in {2: 1.0, 3: 2.0}.items():
+        clock.now += seconds
+        exchange_began = timer.now()
+        clock.now += 10.0
+        timer.skip_since(exchange_began)
+        timer.note_layer(layer, None)
+    timer.note_pass(FORWARD, 2, 4, began, 2)
+    timer.commit()
+    assert [row[FORWARD] for row in reported(timer, (2, 3))] == [1_000_000_000, 2_000_000_000, 0, 0]

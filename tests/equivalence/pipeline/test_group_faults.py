@@ -1,0 +1,154 @@
+"""Tensor and expert parallelism: any grid has the bits of one group through failures, and one worker's gradients."""
+
+import signal
+import tomllib
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import torch
+from support import pretended
+from support.training import HELD_S, PATIENT, TINY, MiniJob, Starter, digests, fault, history_of, wait_until
+
+from elaswave.config import from_mapping
+from elaswave.errors import ConfigError
+from elaswave.reports.summary import build_report
+from elaswave.reports.throughput_text import period_table
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind
+from elaswave.state.checkpoint.export import export_universal, read_parameters
+from elaswave.state.checkpoint.manifests import read_manifest
+from elaswave.train import train
+
+STEPS = 12
+CONFIG = TINY.format(steps=STEPS) + '[[optimizer.groups]]\nnames = ["*.attend.*"]\nlr = 2e-3\n'
+TENSOR = "--parallelism.tensor=2"
+TWO_STAGES = "--parallelism.stages=2"
+
+
+def checkpoint(folder: Path, step: int) -> Path:
+    return folder / f"checkpoints/step-{step:08d}"
+
+
+@pytest.fixture(scope="module")
+def one_group(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[int, str]]:
+    """The folder and the digests of one group without faults."""
+    folder = tmp_path_factory.mktemp("one_group") / "run"
+    overrides = [TENSOR, "--checkpoint.every_steps=6"]
+    return folder, digests(history_of(starter, folder, workers=2, config=CONFIG, overrides=overrides))
+
+
+def train_alone(folder: Path, resume: Path | str = "", **sections: dict) -> Path:
+    """Train in this process, without groups, and return the last checkpoint."""
+    saving = {"every_steps": STEPS, "folder": str(folder / "checkpoints"), "resume": str(resume)}
+    train(from_mapping(tomllib.loads(CONFIG) | {"checkpoint": saving, "run": {"progress": False}} | sections))
+    return checkpoint(folder, STEPS)
+
+
+def assert_within_rounding(folder: Path, expected_folder: Path) -> None:
+    """Adam's step hides a gradient that counts twice, but its first moment doesn't."""
+    state, expected = (read_parameters(path, ["exp_avg"]) for path in (folder, expected_folder))
+    assert state.keys() == expected.keys()
+    for name, values in expected.items():
+        if name.endswith("exp_avg"):
+            assert (state[name] - values).norm() <= 1e-3 * values.norm(), name
+        else:
+            torch.testing.assert_close(state[name], values, rtol=0, atol=1e-3, msg=name)
+
+
+def events_of(folder: Path, kind: Kind) -> list[dict]:
+    return [event for event in Follower(folder).drain() if event["kind"] == kind]
+
+
+def test_one_worker_has_the_gradients_of_a_group(one_group, tmp_path: Path) -> None:
+    assert_within_rounding(checkpoint(one_group[0], STEPS), train_alone(tmp_path))
+
+
+def test_one_worker_resumes_from_a_group_and_from_its_universal_checkpoint(one_group, tmp_path: Path) -> None:
+    folder, _ = one_group
+    export_universal(checkpoint(folder, 6), tmp_path / "universal")
+    for name, origin in ("own", checkpoint(folder, 6)), ("exported", tmp_path / "universal"):
+        assert_within_rounding(train_alone(tmp_path / name, origin), checkpoint(folder, STEPS))
+
+
+def test_too_few_workers_are_refused_with_the_degrees_that_work(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"a group needs 2 workers, and the job has 1.*\(tensor, expert\) = \(1, 1\)"):
+        train_alone(tmp_path, parallelism={"tensor": 2})
+
+
+def test_mates_wait_for_a_newcomer_while_complete_groups_take_their_layers(starter, folder: Path, one_group) -> None:
+    """In step 6 both groups lose a member, so the job waits. In step 10 a whole group dies."""
+    faults = fault([1], "backward", 2) + fault(range(4), "step", 3, what="hold", for_s=HELD_S)
+    faults += fault([0, 3], "vote", 6, until=6) + '[[fault]]\ngroup = 1\nstep = 10\nphase = "gather"\n'
+    with MiniJob(starter, folder, config=CONFIG, faults=faults, overrides=[*PATIENT, TENSOR, TWO_STAGES]) as job:
+        job.replace_the_dead(hold=1)
+        history = job.wait()
+    assert digests(history) == one_group[1]
+    assert job.statuses.count(-signal.SIGKILL) >= 4
+    first = {event.rank: event for event in history.recovered if event.lost == [1] and event.step == 1}
+    assert {rank: event.layers for rank, event in first.items()} == {0: [], 2: [(0, 4)], 3: [(0, 4)]}
+    assert "rank 0 idle, without a complete group" in first[0].plan
+    report = build_report(history)
+    assert not report.failures
+    table = period_table(report.throughput, "tokens", 200)
+    assert "rank 0 became idle" in table
+    assert "8 | 8" in table, "mates compute the same micro-batches"
+
+
+@pytest.mark.slow
+def test_a_hang_and_a_straggler_are_blamed_on_the_right_member(starter, folder: Path, one_group, monkeypatch) -> None:
+    """The group of the straggler gets less to do, and a standby takes the position of the worker that hangs."""
+    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(folder))  # this process is the agent
+    faults = '[[fault]]\nwhat = "slow"\nranks = [3]\nfactor = 12.0\nstep = 2\nuntil = 6\n'
+    faults += fault([0], "backward", STEPS, what="hold", nth=2)
+    settings = "planner.measure_steps=1 planner.slow_factor=5 planner.cleared_factor=5 planner.relieve=false"
+    settings += " elasticity.hang_s=6 elasticity.hang_factor=2 dvfs.backend=simulated"
+    overrides = [TENSOR, *(f"--{setting}" for setting in settings.split())]
+    with MiniJob(starter, folder, config=CONFIG, faults=faults, overrides=overrides, replace=False) as job:
+        job.spawn(4, ELASWAVE_SPARE="1")
+        history = job.wait()
+    assert digests(history) == one_group[1]
+    stragglers = [event for event in history.slow if event.slow]
+    assert {event.target_rank for event in stragglers} == {3}
+    assert stragglers[0].micro_batches[1] < stragglers[0].micro_batches[0]
+    assert [(death.rank, "it hangs" in death.evidence) for death in history.deaths] == [(0, True)]
+    first_clocks = {clock.rank: clock.mhz for clock in history.clocks if clock.step < stragglers[0].step}
+    assert len(set(first_clocks.values())) == 1, "no mate is taken for idle"
+
+
+@pytest.mark.slow
+def test_without_a_complete_group_and_a_replacement_the_last_step_is_saved(starter, folder: Path, one_group) -> None:
+    settings = ["--elasticity.wait_for_workers_s=1", "--elasticity.start_timeout_s=1", "--checkpoint.save_last=true"]
+    faults = fault([0], "backward", 7)
+    with MiniJob(starter, folder, workers=2, config=CONFIG, faults=faults, overrides=[TENSOR, *settings]) as job:
+        wait_until(lambda: job.ended(1) and not job.running)
+    assert "no group of 2 workers is complete, and no replacement came. The job ends after step 6" in job.log()
+    saved = folder / "last/step-00000006"
+    assert read_manifest(saved).digest == one_group[1][6]
+    state, expected = (read_parameters(path, ["exp_avg"]) for path in (saved, checkpoint(one_group[0], 6)))
+    torch.testing.assert_close(state, expected, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_a_faulty_processor_is_named_and_not_its_mate(starter, folder: Path, one_group) -> None:
+    faults = f'[[fault]]\nwhat = "wrong"\nranks = [3]\nstep = {STEPS - 2}\n'
+    overrides = [TENSOR, "--elasticity.recheck=1"]
+    with MiniJob(starter, folder, workers=6, config=CONFIG, faults=faults, overrides=overrides):
+        wait_until(lambda: bool(events_of(folder, Kind.WRONG)))
+    assert [(event["cause"], event["target_rank"]) for event in events_of(folder, Kind.WRONG)] == [("processor", 3)]
+
+
+@pytest.mark.slow
+def test_an_aborted_exchange_is_not_taken_for_a_nan(tmp_path: Path, monkeypatch) -> None:
+    """With virtual stages on the simulated accelerator. The last stage finds a NaN, and knows of no abort."""
+    order = tmp_path / "spoil"
+    order.touch()
+    monkeypatch.setenv("GLOO_FOR_NCCL", "apart")
+    overrides = [TENSOR, TWO_STAGES, "--parallelism.virtual_stages=2", "--elasticity.collectives=nccl"]
+    modules = "support.small_device", "support.gloo_for_nccl", "support.spoilt_exchange"
+    with closing(Starter(*modules, **pretended.environment())) as there:
+        on_cpu = history_of(there, tmp_path / "cpu", workers=2, steps=8, overrides=[TENSOR, "--training.device=cpu"])
+        variables = {"SPOILS_EXCHANGE": str(order)}
+        history = history_of(there, tmp_path / "run", steps=8, overrides=overrides, variables=variables)
+    assert not order.exists()
+    assert digests(history) == digests(on_cpu)

@@ -1,0 +1,30 @@
+"""What jobs with groups import so that one exchange by NCCL leaves NaN, as an abort may; only `confirm` tells so.
+
+It happens to rank 0, once the file that SPOILS_EXCHANGE names exists, which is then removed.
+"""
+
+import os
+from pathlib import Path
+from unittest import mock
+
+import torch
+
+from elaswave.engines.pipeline.exchange import MATES, Exchange
+
+shift = Exchange.shift_among_mates
+
+
+def spoilt_shift(self: Exchange, sends, receives) -> None:
+    shift(self, sends, receives)
+    order = Path(os.environ.get("SPOILS_EXCHANGE", "/"))
+    backend = self._member.collective_backend
+    targets = [tensor for _, tensor in receives if tensor.is_floating_point()]
+    if self._member.rank == 0 and targets and backend.is_on and not backend.is_on_probation and order.is_file():
+        order.unlink()
+        for tensor in targets:
+            tensor.fill_(torch.nan)
+        mates = backend.present(self._member.communicator.group(MATES), targets[0].device)
+        mates.confirm = mock.Mock(side_effect=RuntimeError("the group was aborted"))
+
+
+Exchange.shift_among_mates = spoilt_shift
