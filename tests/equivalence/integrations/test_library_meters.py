@@ -39,8 +39,9 @@ def test_a_replacement_and_a_resumed_run_have_them(tmp_path):
     healthy = results_in(run(tmp_path, script=SCRIPT, ELASWAVE_SETTINGS="--checkpoint.every_steps=8"))
     assert healthy["statistics"].startswith("[48.0, ")
     (checkpoint,) = tmp_path.glob("runs/latest/checkpoints/step-*8")
-    killed = run(tmp_path / "killed", script=SCRIPT, DIE="9")
-    resumed = run(tmp_path / "resumed", script=SCRIPT, ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
+    may_lose = "--elasticity.may_lose=opaque"
+    killed = run(tmp_path / "killed", script=SCRIPT, DIE="9", ELASWAVE_SETTINGS=may_lose)
+    resumed = run(tmp_path / "resumed", script=SCRIPT, ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint} {may_lose}")
     for output in killed, resumed:
         assert results_in(output) == healthy, output
         assert {*re.findall(r"without its earlier (.*), which", output)} == {"opaque.*"}, output

@@ -18,13 +18,13 @@ def run(tmp_path_factory):
     """A function that returns a job's printed and saved results, and its output."""
 
     @cache
-    def run_job(*, is_stock=False, restarts=9, **variables):
+    def run_job(*, is_stock=False, restarts=9, status=0, **variables):
         folder = tmp_path_factory.mktemp("job")
         variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_FALLBACK": "0", **variables}
         with closing(TrainJob(folder, variables)) as job:
             options = {"command": [SCRIPT], "launcher": warm.TORCHRUN_FRAMEWORKS, "restarts": restarts}
             agent = job.stock_torchrun(2, [SCRIPT]) if is_stock else job.torchrun(2, **options)
-            assert job.ended(agent, 120) == 0, job.output(agent)
+            assert job.ended(agent, 120) == status, job.output(agent)
             output = job.output(agent)
         assert len([*folder.glob("died*")]) == variables.get("DIE", "").count(":") // 2, output
         assert len([*folder.glob("saved/**/model.safetensors")]) == 3, output
@@ -69,5 +69,5 @@ def test_a_smaller_job_has_the_same_weights_and_does_the_work_of_the_last_rank(k
 
 @pytest.mark.slow
 def test_work_of_a_last_rank_that_fails_after_the_training_is_named(run):
-    _, output = run(DIE="last:1:21")
-    assert output.count(LOST) == 1, output
+    _, output = run(DIE="last:1:21", status=1)
+    assert re.search(f"error: the training has finished, but .*{LOST}", output), output

@@ -6,7 +6,7 @@ So a framework's loop falls back. If it is too late for that, and in a loop over
 shrink. A rank that is stored outside of the model has the same effect, and is not found.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
 from elaswave.errors import NotElastic
@@ -43,7 +43,7 @@ class StoredRanks:
         if self._comparison is _Comparison.NOT_NEEDED:
             self._comparison = _Comparison.DUE
 
-    def report(self, assignment: BatchAssignment) -> list[str] | None:
+    def report(self, assignment: BatchAssignment) -> dict[str, int] | None:
         """Return the models' int attributes that equal this worker's rank, as they may be a cached `get_rank()`.
 
         Returns None unless the comparison is due.
@@ -51,22 +51,23 @@ class StoredRanks:
         if self._comparison is not _Comparison.DUE:
             return None
         rank = assignment.turn
-        return [
-            f"{path}.{name}"
+        return {
+            f"{path}.{name}": rank
             for model in self._kept.modules
             for path, module in model.named_modules(prefix=type(model).__name__)
             for name, value in vars(module).items()
             if type(value) is int and value == rank
-        ]
+        }
 
-    def review(self, reports: Sequence[Sequence[str] | None], ranks: RankMap) -> None:
+    def review(self, reports: Sequence[Mapping[str, int] | None], ranks: RankMap) -> None:
         """Keep the job from shrinking if a model's attribute holds the rank on every worker.
 
         Raises NotElastic if workers compute other ranks' batches already, or if a framework's loop can still fall back.
         """
         if self._comparison is _Comparison.DUE:
             self._comparison = _Comparison.DONE
-        if len(reports) < 2 or not all(reports):
+        # The workers of one model-parallel group have the same data rank, which any constant may equal.
+        if not all(reports) or len({rank for report in reports for rank in (report or {}).values()}) < 2:
             return
         if paths := set[str].intersection(*({*(report or ())} for report in reports)):
             refusal = NotElastic("the attribute", min(paths), *STORED_RANK)

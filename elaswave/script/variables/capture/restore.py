@@ -214,7 +214,7 @@ class Restoration:
 
         `details` are the module and the name of its class.
         """
-        if isinstance(present, type) and record.is_lasting:
+        if isinstance(present, type):  # a class can't be built from a record, and the replay has defined it
             return present
         if [*name_of_class(type(present))] != details:
             return _new_object(_class(*details))

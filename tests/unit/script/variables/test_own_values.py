@@ -696,3 +696,14 @@ def test_a_librarys_module_starts_over_as_a_whole_if_no_survivor_has_its_large_w
     assert rank.values.drop_incomplete_modules(rank.held, of_survivor=rank.held) == []
     assert rank.values.drop_incomplete_modules(rank.held, of_survivor=RankValues()) == ["average"]
     assert [*rank.held.paths] == ["count"]
+
+
+def test_a_class_that_is_first_seen_after_the_baseline_gets_its_attributes():
+    def define():
+        return type("Callback", (), {"__module__": Meter.__module__, "calls": 0})
+
+    failed, new = Rank(), Rank()
+    failed.script.Callback, new.script.Callback = define(), define()
+    failed.script.Callback.calls = 3
+    failed.send()
+    assert new.replace(failed).Callback.calls == 3
