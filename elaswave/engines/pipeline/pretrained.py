@@ -62,18 +62,18 @@ class LoadedLM(CutLM):
 
     def __init__(self, model: Any, *, checks_loss: bool) -> None:
         """Cut the script's model into layers, and check on a few tokens that they compute what the model does."""
-        self._model = model.get_base_model() if _is_instance(model, "peft", "PeftModel") else model
-        if getattr(self._model, "is_quantized", False):
+        self.whole_model = model.get_base_model() if _is_instance(model, "peft", "PeftModel") else model
+        if getattr(self.whole_model, "is_quantized", False):
             raise model_error(
                 model, "is quantized; load it without quantization, or train it whole: docs/transformers.md"
             )
-        if (dtype := self._model.dtype) is not torch.float32 and starts_as_main():
+        if (dtype := self.whole_model.dtype) is not torch.float32 and starts_as_main():
             log.info(f"the model's weights were {dtype}; they are kept in float32, and computed in training.precision")
         modes = {module: module.training for module in model.modules()}
         model.to("cpu", torch.float32).train()  # the layers keep the kernels of this mode
-        cuts = find_cuts(self._model, "model")
-        self.loss_sum = loss_of(self._model)
-        inside = set(self._model.parameters())
+        cuts = find_cuts(self.whole_model, "model")
+        self.loss_sum = loss_of(self.whole_model)
+        inside = set(self.whole_model.parameters())
         if outside := [name for name, parameter in model.named_parameters() if parameter not in inside]:
             raise model_error(model, f"{outside[0]} belongs to no layer; use adapters inside the layers, such as LoRA")
         # The model's first call installs the hooks that record its routers. The layers must be cut afterwards, or each
@@ -87,7 +87,7 @@ class LoadedLM(CutLM):
             cuts, lambda parts, name: self._cut(parts, name).module, "model"
         )
         self._layers = [self._cut(self.parts, name) for name in self.parts.layers]
-        model.train(modes[self._model])
+        model.train(modes[self.whole_model])
         for module, mode in modes.items():
             module.training = mode
         for layer in self._layers:
@@ -101,13 +101,13 @@ class LoadedLM(CutLM):
     @cached_property
     def separates_documents(self) -> bool:
         """Whether the model keeps packed documents apart; ask before its layers leave the host."""
-        modes = {module: module.training for module in self._model.modules()}
-        config = self._model.config
+        modes = {module: module.training for module in self.whole_model.modules()}
+        config = self.whole_model.config
         attention = config._attn_implementation
-        set_training(self._model, False)
+        set_training(self.whole_model, False)
         if attention == "flex_attention":  # which has no backward pass on the host
             config._attn_implementation = "eager"
-        is_apart = separates_documents(self._model)
+        is_apart = separates_documents(self.whole_model)
         if attention == "flex_attention":
             config._attn_implementation = attention
         for module, mode in modes.items():
@@ -116,7 +116,7 @@ class LoadedLM(CutLM):
 
     def description(self) -> dict[str, Any]:
         """Return what `elaswave export` needs to build the model again, as JSON values."""
-        model = self._model
+        model = self.whole_model
         # PEFT's wrappers compute a `weight` of their own.
         is_tied = not {*model.get_output_embeddings().parameters()}.isdisjoint(
             model.get_input_embeddings().parameters()
@@ -131,11 +131,11 @@ class LoadedLM(CutLM):
 
     def _cut(self, parts: PartNames, name: str) -> ScriptLayer:
         """Make the layer `name`, which shares its weights with the script's model; frozen ones become buffers."""
-        originals = {path: self._model.get_submodule(path) for path in parts.modules_of(name)}
+        originals = {path: self.whole_model.get_submodule(path) for path in parts.modules_of(name)}
         copies = {path: copy_of(module, lambda same: same, shares_buffers=True) for path, module in originals.items()}
-        layer = ModuleLayer(shell_of(self._model, parts, name, copies), name, parts)
+        layer = ModuleLayer(shell_of(self.whole_model, parts, name, copies), name, parts)
         frozen_to_buffers(layer, excepted=biases_of(layer))
-        original = self._model.get_submodule(name)
+        original = self.whole_model.get_submodule(name)
         pairs = [(module, original.get_submodule(path)) for path, module in layer.named_modules()]
         return ScriptLayer(layer, name, list(originals.values()), partial(_copy_modes, pairs))
 

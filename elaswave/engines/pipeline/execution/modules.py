@@ -187,6 +187,12 @@ def _splittable_forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
     return _apply(inputs, weight, bias)
 
 
+def product_with(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
+    """Compute a linear layer without its bias, so that its weight's gradient can be postponed."""
+    weight = layer.weight
+    return _apply(inputs, weight, None) if weight.is_leaf else functional.linear(inputs, weight)
+
+
 def _compute_product(
     weight: torch.Tensor, bias: torch.Tensor | None, inputs: torch.Tensor, gradient: torch.Tensor, sink: GradientSink
 ) -> None:

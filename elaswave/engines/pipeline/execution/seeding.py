@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from elaswave.base.device import CPU, generators
+from elaswave.base.device import generators
 from elaswave.engines.pipeline.execution.attributes import attributes_of
 from elaswave.errors import ConfigError
 from elaswave.state import rng_resharding
@@ -73,8 +73,11 @@ class SeededLayers:
         generators: the global generators, with that of the device.
     """
 
-    def __init__(self, seed: int, own_keys: Mapping[int, OwnKeys], device: torch.device = CPU) -> None:
+    def __init__(
+        self, seed: int, own_keys: Mapping[int, OwnKeys], device: torch.device, salts: Mapping[int, tuple[int, ...]]
+    ) -> None:
         self._seed = seed
+        self._salts = salts
         self._own_keys = own_keys
         self._of_torch = generators(device)
         self.generators = (*dict.fromkeys((*GLOBAL_GENERATORS, *self._of_torch)),)
@@ -88,7 +91,7 @@ class SeededLayers:
         own_keys = self._own_keys.get(number, {})
         if not shared and not own_keys:
             return layer(*inputs)
-        key = _hash(repr((self._seed, number, *position)))
+        key = _hash(repr((self._seed, number, *position, *self._salts.get(number, ()))))
         with rng_resharding.restoring((*shared, *own_keys)):
             for generator in shared:
                 rng_resharding.seed(generator, key)

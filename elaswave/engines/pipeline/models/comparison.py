@@ -113,10 +113,10 @@ PARAMETERS_MAX = 100_000_000
 NOISE = 0.1
 
 
-def narrow_copy(model: Any) -> tuple[Any, Probe] | None:
+def narrow_copy(model: Any, times: int = 1) -> tuple[Any, Probe] | None:
     """Return the narrowest copy of a model's architecture that runs, with its probe; None if there is no small one.
 
-    Its weights are drawn from torch's global generator.
+    It is made wider again by `times`. Its weights are drawn from torch's global generator.
     """
     text = model.config.get_text_config()
     heads = text.to_dict().get(text.attribute_map.get("num_attention_heads", "num_attention_heads"))
@@ -124,7 +124,7 @@ def narrow_copy(model: Any) -> tuple[Any, Probe] | None:
     common = math.gcd(width, heads if isinstance(heads, int) else max(1, width // HEAD_SIZE))
     for factor in (number for number in range(common, 0, -1) if common % number == 0):
         with contextlib.suppress(Exception):  # configs raise errors of their own when sizes don't fit together
-            config = type(model.config).from_dict(_narrowed("", model.config.to_dict(), factor))
+            config = type(model.config).from_dict(_narrowed("", model.config.to_dict(), factor, times))
             with torch.device("meta"):
                 if type(model)(config).num_parameters() > PARAMETERS_MAX:
                     return None
@@ -137,14 +137,14 @@ def narrow_copy(model: Any) -> tuple[Any, Probe] | None:
     return None
 
 
-def _narrowed(name: str, value: Any, factor: int) -> Any:
-    """Return a config's entry, which may have entries itself, for a model that is narrower by `factor`."""
+def _narrowed(name: str, value: Any, factor: int, times: int) -> Any:
+    """Return a config's entry, which may have entries itself, for a model that is `times` / `factor` as wide."""
     if isinstance(value, dict):
-        return {key: _narrowed(str(key), entry, factor) for key, entry in value.items()}
+        return {key: _narrowed(str(key), entry, factor, times) for key, entry in value.items()}
     if isinstance(value, list):
-        return [_narrowed(name, entry, factor) for entry in value]
+        return [_narrowed(name, entry, factor, times) for entry in value]
     if type(value) is not int or value < 1:
         return value
     if re.fullmatch(WIDTHS, name):
-        return max(1, value // factor)
+        return max(1, value // factor) * times
     return min([value, *(limit for pattern, limit in LIMITS.items() if re.fullmatch(pattern, name))])

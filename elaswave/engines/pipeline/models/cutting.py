@@ -10,12 +10,12 @@ In most models that is the first or second one, so a layer costs the same at any
 import contextlib
 import copy
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import nn
@@ -32,6 +32,7 @@ from elaswave.engines.pipeline.models.losses import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.models.transformer import FLOAT32, keep_attributes
 from elaswave.errors import ConfigError
 
+Wrapper = TypeVar("Wrapper", bound=nn.Module)
 IGNORED_LABEL = -100
 ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
 Z_LOSS = "z_loss_coefficient"  # of a model that keeps the normalizer of its softmax near 1
@@ -103,7 +104,7 @@ def find_cuts(model: Any, setting: str) -> list[PartNames]:
 
 def next_token_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
     """Return the cross entropy of a micro-batch, summed over its targets that count."""
-    return functional.cross_entropy(_logits_in(output).flatten(0, 1).float(), targets.flatten(), reduction="sum")
+    return functional.cross_entropy(logits_in(output).flatten(0, 1).float(), targets.flatten(), reduction="sum")
 
 
 def _router_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
@@ -112,11 +113,11 @@ def _router_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
 
 def _z_loss(coefficient: float, output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
     """Return the z-loss of a micro-batch times its targets; as in transformers, it is a mean over all positions."""
-    mean = _logits_in(output).logsumexp(-1).float().square().mean()
+    mean = logits_in(output).logsumexp(-1).float().square().mean()
     return mean * (coefficient * int((targets != IGNORED_LABEL).sum()))
 
 
-def _logits_in(output: HeadOutput) -> torch.Tensor:
+def logits_in(output: HeadOutput) -> torch.Tensor:
     return output[0] if isinstance(output, tuple) else output
 
 
@@ -134,6 +135,7 @@ class CutLM:
 
     parts: PartNames
     loss_sum: LossPart
+    whole_model: Any  # that of transformers, with any adapters; a config's has no values
 
     def check_stages(self, parallelism: Parallelism) -> str:
         """Return a warning if some stage gets no block; raise ConfigError if inseparable blocks leave it no layer."""
@@ -259,6 +261,7 @@ class ModuleLayer(nn.Module):
         """Make the layer `name` from its `shell`, the copy of the model in which only this layer computes."""
         super().__init__()
         self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
+        self._name = name
         self._is_trunk = name == parts.trunk
         self._is_head = name == parts.head
         self._has_router_loss = getattr(shell.config.get_text_config(), ROUTER_LOSS, False)
@@ -281,6 +284,12 @@ class ModuleLayer(nn.Module):
         """Move the buffers of the model around this layer, such as rotary frequencies, to a device."""
         for part in self.around:
             part._buffers.update({name: buffer.to(device) for name, buffer in part.named_buffers(recurse=False)})
+
+    def wrap_module(self, wrap: Callable[[nn.Module], Wrapper]) -> Wrapper:
+        """Let the model around this layer call what `wrap` makes of the layer's module, and return that."""
+        wrapper = wrap(self._shell[0].get_submodule(self._name))
+        self._shell[0].set_submodule(self._name, wrapper)
+        return wrapper
 
     def annotated(self, x: Any) -> Any:
         """Return the first layer's inputs, which are still on the host, with the entry `is_plain`."""

@@ -6,7 +6,8 @@ transformers converts them, as in `from_pretrained`, but gets only the tensors t
 
 import contextlib
 import copy
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,12 +20,13 @@ from elaswave.base.grouping import grouped
 from elaswave.base.patches import Patch
 from elaswave.engines.pipeline.models import hub
 from elaswave.errors import ConfigError
+from elaswave.state.slices import Slice, part_of
 
 WEIGHTS_INTERNALS = Patch(
     name="weights-internals",
     reads=(
         "transformers.modeling_utils:PreTrainedModel.{_load_pretrained_model, _adjust_missing_and_unexpected_keys}",
-        "transformers.core_model_loading:rename_source_key",
+        "transformers.core_model_loading:{rename_source_key, dot_natural_key}",
     ),
     reason="A worker of a pipeline lets transformers convert the stored weights of single layers.",
     tested="transformers",
@@ -35,6 +37,7 @@ READABLE_SUFFIXES = (".safetensors", ".bin")
 UNREADABLE_SUFFIXES = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
 TRAINER_FILES = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
 """Prefixes of files that transformers' Trainer leaves beside the weights."""
+NUMBER = re.compile(r"\.\d+(?=\.)")  # of a block or an expert, in a name
 MAX_NAMES = 3
 REMEDY = "save the whole model there with save_pretrained, or remove its weights to begin with random ones"
 
@@ -80,18 +83,21 @@ class StoredWeights:
         model._adjust_missing_and_unexpected_keys(report)
         self._check(report)
 
-    def fill(self, module: nn.Module, name: str) -> None:
-        """Copy the stored values into the parameters and buffers of `module`, whose path in the model is `name`."""
+    def fill(self, module: nn.Module, name: str, experts: Mapping[str, Slice]) -> None:
+        """Copy the stored values into the parameters and buffers of `module`, whose path in the model is `name`.
+
+        Of the weights in `experts`, only these slices are read and written.
+        """
         tensors = {f"{name}.{key}": value for key, value in (*module.named_parameters(), *module.named_buffers())}
         with torch.no_grad():
-            for key, value in self._values(tensors.keys() & self._stored_as.keys()).items():
-                tensors[key].copy_(value)
+            for key, value in self._values(tensors.keys() & self._stored_as.keys(), experts).items():
+                (experts[key].view_in(tensors[key]) if key in experts else tensors[key]).copy_(value)
 
     def differ(self, name: str, other: str) -> bool:
         """Return whether the files have both tensors, with different values."""
         if self._stored_as.get(name) == self._stored_as.get(other):
             return False
-        return not torch.equal(*self._values({name, other}).values())
+        return not torch.equal(*self._values({name, other}, {}).values())
 
     def _index(self, files: Sequence[Path]) -> Any:
         """Note where each stored tensor is and what it becomes; return transformers' report of loading their shapes."""
@@ -133,18 +139,42 @@ class StoredWeights:
                 why = f"{problem} {', '.join(sorted(names)[:MAX_NAMES])}{more}; {REMEDY}"
                 raise ConfigError("model.path", str(self._folder), why)
 
-    def _values(self, names: Collection[str]) -> Mapping[str, torch.Tensor]:
-        """Read and convert the values of these tensors, which the files have."""
+    def _values(self, names: Collection[str], experts: Mapping[str, Slice]) -> Mapping[str, torch.Tensor]:
+        """Read and convert the values of these tensors, which the files have; of those in `experts` only a slice."""
         if not names:
             return {}
         wanted = {self._stored_as[name] for name in names}
+        keys = grouped((name, key) for key, name in self._name_of.items() if name in wanted)
+        stored = self._read([key for name, its_keys in keys.items() if name not in experts for key in its_keys])
+        for name, part in experts.items():
+            stored |= self._read_experts(keys[name], part)
+        self._reshape(experts, Slice.shape_of)
         with silenced():
-            report = self._convert(self._read([key for key, name in self._name_of.items() if name in wanted]), "cpu")
+            report = self._convert(stored, "cpu")
         report.missing_keys &= wanted
         self._check(report)
         values = self._model.state_dict()
         self._model.to_empty(device="meta")
+        self._reshape(experts, Slice.whole_shape)
         return {name: values[self._stored_as[name]] for name in names}
+
+    def _reshape(self, experts: Mapping[str, Slice], shape_of: Callable[[Slice, Sequence[int]], Sequence[int]]) -> None:
+        """Change the shapes that transformers expects for some weights."""
+        for name, part in experts.items():
+            weight = self._model.get_parameter(name)
+            weight.data = torch.empty(shape_of(part, weight.shape), device="meta")
+
+    def _read_experts(self, keys: Sequence[str], part: Slice) -> dict[str, torch.Tensor]:
+        """Return what the files have for a slice of one weight's experts, whether they store them singly or stacked."""
+        from transformers.core_model_loading import dot_natural_key
+
+        stored = dict[str, torch.Tensor]()
+        for alike in grouped((NUMBER.sub("", key), key) for key in sorted(keys, key=dot_natural_key)).values():
+            if len(alike) == 1:  # the file is mapped, so only the slice's pages are read
+                stored[alike[0]] = self._read(alike)[alike[0]].tensor_split(part.degree)[part.position]
+            else:
+                stored |= self._read([alike[number] for number in part_of(len(alike), part.degree, part.position)])
+        return stored
 
     def _read(self, keys: Sequence[str]) -> dict[str, torch.Tensor]:
         """Return the tensors with these names in the files. Of a pickle, which is mapped, only their pages are read."""

@@ -1,0 +1,181 @@
+"""Plays the positions of a group in threads, and compares their loss and gradients with those of plain torch."""
+
+import copy
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from support.models.architectures import SETTINGS
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from elaswave.base.degrees import Degrees
+from elaswave.engines.pipeline.execution import boundary
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.slice_trial import in_lockstep
+from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
+from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
+from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.models.stored_weights import find_weight_files
+from elaswave.engines.pipeline.models.transformer import set_streams
+from elaswave.errors import ConfigError
+from elaswave.state import slices
+from elaswave.state.rng_resharding import Streams
+
+Batch = tuple[Any, torch.Tensor]
+Named = dict[str, torch.Tensor]
+CUT, UNTRIED = "cut", "untried"
+
+
+def weights_of(layers: Layers) -> Named:
+    """The initial weights of all positions, by their names in checkpoints."""
+    table = layers.parameter_table
+    flat = torch.cat([layers.initial_values(unit) for unit in range(len(table.layers_by_unit))])
+    return {weight.stored_name: flat[weight.start : weight.stop].view(weight.shape) for weight in table.parameters}
+
+
+class Group:
+    """The layers of all positions, with their initial weights; one whole copy without groups.
+
+    Attributes:
+        boundaries: the first tensor that each layer of position 0 has returned last.
+    """
+
+    def __init__(self, model: Any, degrees: Degrees, *, loss: Any = None, dtype: torch.dtype = torch.float32) -> None:
+        whole = Layers(model, seed=0, loss=loss)
+        size = degrees.group_size
+        self.positions: list[Any] = [SlicedLayers(whole, model, degrees) if size > 1 else whole for _ in range(size)]
+        self.weights = weights_of(self.positions[0])
+        self.boundaries: dict[int, torch.Tensor] = {}
+        self.stacks: list[list[nn.Module]] = []
+        self._degrees = degrees
+        self._uses: list[tuple[str, nn.Parameter]] = []
+        for position, layers in enumerate(self.positions):
+            layers.enter(position)
+            self.stacks.append([layers.build_for_computation(number, dtype) for number in range(layers.num_layers)])
+            for number, layer in enumerate(self.stacks[-1]):
+                for name, index in layers.parameter_table.of_layer(number):
+                    stored_name = layers.parameter_table.parameters[index].stored_name
+                    assert layer.get_parameter(name).shape == self.weights[stored_name].shape
+                    layer.get_parameter(name).data = self.weights[stored_name].to(dtype)
+                    self._uses.append((stored_name, layer.get_parameter(name)))
+
+    def run(self, batches: Sequence[Batch], *, recomputes: bool = False) -> tuple[float, Named]:
+        """The sum of the losses of one round of micro-batches, and its whole gradients."""
+
+        def train(position: int) -> float:
+            layers = self.positions[position]
+            micro_batch = self._degrees.micro_batch_at(position, 0)
+            x, targets = batches[micro_batch]
+            streams = Streams(0)
+            streams.select(1, [micro_batch * len(targets) + row for row in range(len(targets))])
+            for number, layer in enumerate(self.stacks[position]):
+                set_streams(layer, streams)
+                call = (streams.call_layer, layer, x)
+                x = (
+                    checkpoint(*call, use_reentrant=False, preserve_rng_state=False)
+                    if recomputes
+                    else call[0](*call[1:])
+                )
+                crossed = boundary.cross(x, str(number), may_be_cut=True)
+                x = crossed.value()
+                if position == 0:
+                    self.boundaries[number] = crossed.tensors[0]
+            loss = layers.loss_sum(x, targets)
+            layers.mates.share_of(loss).backward()
+            return loss.item() * layers.mates.counts_samples
+
+        loss = sum(self.together(train))
+        sums = {name: torch.zeros_like(weight) for name, weight in self.weights.items()}
+        for name, parameter in self._uses:
+            if parameter.grad is not None:
+                sums[name] += parameter.grad
+                parameter.grad = None
+        return loss, slices.joined(sums)
+
+    def together(self, work: Callable[[int], Any]) -> list[Any]:
+        return in_lockstep([layers.mates for layers in self.positions], work)
+
+
+def stock_gradients(stock: Any, batches: Sequence[Batch]) -> tuple[float, Named]:
+    """What transformers computes for these micro-batches, whose targets are labels that `shifted` has moved."""
+    stock.zero_grad()
+    total = 0.0
+    for inputs, targets in batches:
+        named = inputs if isinstance(inputs, Mapping) else {"input_ids": inputs}
+        loss = stock(**named, labels=targets.roll(1, 1), use_cache=False).loss * (targets != -100).sum()
+        loss.backward()
+        total += loss.item()
+    trained = {name: weight for name, weight in stock.named_parameters() if weight.requires_grad}
+    return total, {name: torch.zeros_like(x) if x.grad is None else x.grad for name, x in trained.items()}
+
+
+def assert_alike(result: tuple[float, Named], expected: tuple[float, Named], tolerance: float = 1e-4) -> None:
+    """Each gradient is within a share of its own norm; one that is only rounding is held to that of the largest."""
+    assert abs(result[0] - expected[0]) <= tolerance * abs(expected[0]), (result[0], expected[0])
+    floor = 1e-3 * max(gradient.norm() for gradient in expected[1].values())
+    for name, gradient in expected[1].items():
+        assert (result[1][name] - gradient).norm() <= tolerance * (gradient.norm() + floor), name
+
+
+def token_batches(count: int, vocabulary: int, shape: tuple[int, int] = (3, 7)) -> list[Batch]:
+    """Micro-batches whose tokens no two positions divide evenly, with a label that is ignored."""
+    tokens = torch.randint(vocabulary, (count, *shape), generator=torch.Generator().manual_seed(1))
+    return [(rows, shifted(rows.index_fill(1, torch.tensor(shape[1] // 2 - 1), -100))) for rows in tokens]
+
+
+def saved(stock: Any, folder: Path, lora: Mapping[str, Any] | None = None) -> CausalLM:
+    stock.save_pretrained(folder)
+    return CausalLM(copy.deepcopy(stock.config), find_weight_files(folder), lora)
+
+
+def verdicts_of_groups(kind: str, parent: Path) -> tuple[str, str]:
+    """Whether a config's model is cut with tensor = 2 and with expert = 2, or why not.
+
+    Asserts the initial weights of a job without groups, and the stock gradients.
+    """
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    for depth in ({"num_hidden_layers": 4}, {}):
+        try:
+            with torch.device("meta"):
+                meta = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **depth | SETTINGS.get(kind, {})))
+        except Exception:  # configs raise errors of their own
+            continue
+        if not (meta.tp_plan.keys() - {"lm_head"} or meta.ep_plan):
+            return "lacks a tp_plan", "lacks an ep_plan"
+        torch.manual_seed(0)
+        if compared := narrow_copy(meta, times=2):
+            break
+    else:
+        return UNTRIED, UNTRIED
+    with tempfile.TemporaryDirectory(dir=parent) as folder:
+        try:
+            model = saved(compared[0], Path(folder))
+        except ConfigError:
+            return ("refused in any pipeline",) * 2
+        stock = type(meta).from_pretrained(folder)
+        return _verdict(model, stock, Degrees(tensor=2)), _verdict(model, stock, Degrees(expert=2))
+
+
+def _verdict(model: CausalLM, stock: Any, degrees: Degrees) -> str:
+    try:
+        SlicedLayers(Layers(model, seed=0), model, degrees).compare_with_whole(None)
+        group = Group(model, degrees)
+        if degrees.expert > 1:
+            drawn = CausalLM(model.whole_model.config)
+            whole = Layers(drawn, seed=0)
+            joined = slices.joined(weights_of(SlicedLayers(whole, drawn, degrees)))
+            torch.testing.assert_close(joined, weights_of(whole), rtol=0, atol=0)
+    except ConfigError as error:
+        return error.remedy.removeprefix(f"{type(stock).__name__} ").partition(";")[0]
+    for stack in group.stacks:
+        for layer in stack:
+            layer.eval()
+    batches = token_batches(degrees.round_size, 30)
+    loss, gradients = stock_gradients(stock, batches)
+    trained = {weight.name for weight in group.positions[0].parameter_table.parameters if weight.is_trained}
+    assert_alike(group.run(batches), (loss, {name: gradients[name] for name in trained}), 2e-3)
+    return CUT

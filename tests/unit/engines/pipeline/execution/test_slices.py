@@ -1,0 +1,300 @@
+"""A group has the loss and the gradients of plain torch, or refuses the model."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from support.lazy import Lazy, needs
+from support.models.groups import Group, assert_alike, saved, stock_gradients, token_batches, weights_of
+from torch import nn
+from torch.nn import functional
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from elaswave.base.degrees import NO_GROUPS, Degrees
+from elaswave.config import Model
+from elaswave.engines.pipeline.execution.experts import balance_experts, counting_loads
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
+from elaswave.engines.pipeline.models.comparison import shifted
+from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.models.transformer import GPT, Encoder
+from elaswave.engines.pipeline.pretrained import LoadedLM
+from elaswave.errors import ConfigError
+from elaswave.state import slices
+
+transformers, peft = Lazy("transformers"), Lazy("peft")
+with_transformers = needs("hf", "transformers")
+TWO = Degrees(tensor=2)
+VOCABULARY = 37
+SIZES = {"hidden_size": 32, "intermediate_size": 24, "num_hidden_layers": 2, "num_attention_heads": 4}
+EXPERTS = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 12, "output_router_logits": True}
+KINDS = {
+    "llama": {"attention_bias": True, "tie_word_embeddings": True},
+    "gemma2": {"head_dim": 8, "final_logit_softcapping": 0.5},
+    "gpt_neox": {},
+    "phi3": {},  # gathers the outputs of its fused matrices
+    "granite": {"embedding_multiplier": 12.0},  # its blocks are one layer
+    "bamba": {"mamba_n_heads": 4, "mamba_d_state": 4, "attn_layer_indices": [1], "z_loss_coefficient": 0.1},
+    "qwen3_moe": EXPERTS | {"router_aux_loss_coef": 1.0},
+    "qwen2_moe": EXPERTS | {"shared_expert_intermediate_size": 10},
+}
+
+
+def stock_model(kind: str, **settings):
+    tokens = {"vocab_size": VOCABULARY, "pad_token_id": 30, "bos_token_id": 1, "eos_token_id": 2}
+    options = SIZES | tokens | {"num_key_value_heads": 2, "initializer_range": 0.2} | KINDS[kind] | settings
+    torch.manual_seed(0)
+    model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(kind, **options))
+    for vector in (weight for weight in model.parameters() if weight.dim() == 1):
+        vector.detach().add_(torch.rand_like(vector), alpha=0.1)
+    return model
+
+
+def gpt(kind=GPT, **settings):
+    return kind(Model(layers=2, width=24, heads=6, sequence_length=7, vocabulary=257, **settings))
+
+
+@pytest.mark.parametrize("tensor", [2, 3])
+@pytest.mark.parametrize("tied", [False, True])
+def test_gpt_has_the_weights_masks_and_gradients_of_one_worker(tensor, tied):
+    model = gpt(tied=tied, dropout=0.25)
+    group = Group(model, Degrees(tensor=tensor))
+    whole = Group(model, NO_GROUPS)
+    batches = token_batches(1, 257)
+    torch.testing.assert_close(slices.joined(group.weights), whole.weights, rtol=0, atol=0)
+    assert_alike(group.run(batches), whole.run(batches))
+    piece = (1, -(-21 // tensor), 24)
+    assert [x.shape for x in group.boundaries.values()] == [piece, piece, piece, (3, 7, -(-257 // tensor))]
+
+
+def test_the_encoder_passes_its_mask_beside_the_pieces():
+    tokens = torch.tensor([[5, 0, 200, 0, 9], [0, 7, 256, 3, 0]])
+    batches = [(tokens, torch.tensor([[1, 256], [128, 129]]))]
+    assert_alike(Group(gpt(Encoder), TWO).run(batches), Group(gpt(Encoder), NO_GROUPS).run(batches))
+
+
+def test_recomputation_keeps_the_bits_and_bfloat16_stays_near():
+    model = gpt(dropout=0.25)
+    batches = token_batches(1, 257)
+    group = Group(model, TWO)
+    torch.testing.assert_close(group.run(batches, recomputes=True), group.run(batches), rtol=0, atol=0)
+    assert_alike(Group(model, TWO, dtype=torch.bfloat16).run(batches), group.run(batches), 0.05)
+
+
+def test_a_loss_of_the_script_and_an_evaluation_get_all_logits():
+    def loss(logits, targets):
+        return functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), label_smoothing=0.1, reduction="sum")
+
+    batches = token_batches(1, 257)
+    assert_alike(Group(gpt(), TWO, loss=loss).run(batches), Group(gpt(), NO_GROUPS, loss=loss).run(batches))
+    group = Group(gpt(), TWO)
+    logits = group.together(torch.no_grad()(lambda position: nn.Sequential(*group.stacks[position])(batches[0][0])))
+    torch.testing.assert_close(logits[1], nn.Sequential(*Group(gpt(), NO_GROUPS).stacks[0])(batches[0][0]))
+
+
+@pytest.mark.parametrize(("token", "target"), [(257, 1), (-1, 1), (1, 257), (1, -1)])
+def test_a_token_outside_the_vocabulary_is_an_error(token, target):
+    with pytest.raises((IndexError, RuntimeError), match="out of"):
+        Group(gpt(), TWO).run([(torch.tensor([[1, token]]), torch.tensor([[target, 1]]))])
+
+
+def test_a_position_has_little_more_than_half_of_the_weights():
+    model = GPT(Model())
+    whole = Layers(model, seed=0)
+    profile = SlicedLayers(whole, model, TWO).profile()
+    held = sum(size for size, (_, index) in zip(profile.unit_elements, profile.slices, strict=True) if index == 0)
+    assert held <= 0.55 * whole.parameter_table.num_elements
+
+
+@with_transformers
+@pytest.mark.parametrize(
+    ("kind", "degrees"),
+    [*((kind, TWO) for kind in KINDS), ("qwen3_moe", Degrees(tensor=2, expert=4)), ("qwen2_moe", Degrees(expert=2))],
+    ids=str,
+)
+def test_a_model_of_transformers_has_the_stock_gradients(kind, degrees, tmp_path):
+    stock = stock_model(kind)
+    group = Group(saved(stock, tmp_path), degrees)
+    batches = token_batches(degrees.round_size, VOCABULARY)
+    group.positions[0].compare_with_whole(None)
+    assert_alike(group.run(batches, recomputes=True), stock_gradients(stock, batches))
+    assert group.boundaries[0].shape == (
+        (3, 7, 32) if kind in ("granite", "bamba") or degrees.tensor == 1 else (1, 11, 32)
+    )
+
+
+@with_transformers
+@pytest.mark.parametrize("inputs", ["packed", "padded", "fewer tokens than positions"])
+def test_a_scripts_model_with_unusual_batches(inputs):
+    stock = stock_model("qwen3_moe", num_key_value_heads=4)
+    tokens = torch.tensor([[3, 20]] if "fewer" in inputs else [[3, 20, 36, 4, 19, 18, 7]])
+    further = {
+        "packed": {"position_ids": torch.tensor([[0, 1, 2, 0, 1, 2, 3]])},
+        "padded": {"attention_mask": torch.tensor([[1, 1, 1, 1, 1, 0, 0]])},
+    }
+    batches = [({"input_ids": tokens} | further.get(inputs, {}), shifted(tokens))]
+    given = copy.deepcopy(stock)
+    group = Group(LoadedLM(given, checks_loss=True), Degrees(tensor=4))
+    group.positions[0].compare_with_whole(None)
+    assert_alike(group.run(batches), stock_gradients(stock, batches))
+    torch.testing.assert_close(given.state_dict(), stock.state_dict(), rtol=0, atol=0)
+
+
+@with_transformers
+def test_each_token_that_is_no_padding_is_one_load():
+    stock = stock_model("qwen3_moe")
+    stock.model.layers[0].mlp.gate.register_buffer("bias", torch.zeros(8))
+    balance_experts(stock.model.layers[0].mlp.gate, "bias", chosen=lambda output: output[2])
+    tokens = torch.arange(10).view(2, 5)
+    inputs = {"input_ids": tokens, "attention_mask": (tokens % 5 < 4).long()}
+
+    def loads_of(group: Group) -> torch.Tensor:
+        def count(position: int) -> torch.Tensor:
+            with counting_loads(loads := {}):
+                nn.Sequential(*group.stacks[position])(inputs)
+            return sum(loads.values())
+
+        return sum(group.together(count))
+
+    model = LoadedLM(stock, checks_loss=True)
+    loads = loads_of(Group(model, TWO))
+    assert loads.sum() == 8 * 2
+    assert torch.equal(loads, loads_of(Group(model, NO_GROUPS)))
+
+
+@needs("hf", "peft")
+@pytest.mark.parametrize("further", [{}, {"modules_to_save": ["lm_head"]}])
+def test_lora_has_the_gradients_of_one_worker_and_half_of_the_frozen_weights(further, tmp_path):
+    lora = {"r": 4, "target_modules": "all-linear", "init_lora_weights": False} | further
+    model = saved(stock_model("llama", tie_word_embeddings=False), tmp_path, lora)
+    group = Group(model, TWO)
+    batches = token_batches(1, VOCABULARY)
+    group.positions[0].compare_with_whole(None)
+    assert_alike(group.run(batches), Group(model, NO_GROUPS).run(batches))
+    assert group.stacks[1][1].get_buffer("self_attn.o_proj.base_layer.weight").shape == (32, 16)
+
+
+@needs("hf", "peft")
+def test_dora_is_refused_as_its_norms_need_whole_rows(tmp_path):
+    model = saved(stock_model("llama"), tmp_path, {"r": 4, "target_modules": ["o_proj"], "use_dora": True})
+    with pytest.raises(ConfigError, match=r"layer model\.layers\.0.*when a group cuts it"):
+        SlicedLayers(Layers(model, seed=0), model, TWO).compare_with_whole(None)
+
+
+class LargestWrite(TorchDispatchMode):
+    """Notes the most elements that one operation writes; views and new, empty memory cost nothing."""
+
+    elements = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **(kwargs or {}))
+        is_free = func.is_view or any(word in str(func) for word in ("empty", "set_"))
+        if isinstance(result, torch.Tensor) and not (is_free or result.is_meta):
+            self.elements = max(self.elements, result.numel())
+        return result
+
+
+@with_transformers
+@pytest.mark.parametrize("files", ["none", "single experts", "stacked experts"])
+def test_no_position_writes_all_experts_and_yet_has_the_weights_of_one_worker(files, tmp_path):
+    stock = stock_model("qwen3_moe", num_experts=12, moe_intermediate_size=64)
+    stock.save_pretrained(tmp_path, save_original_format=files == "single experts")
+    model = CausalLM(stock.config, [] if files == "none" else [tmp_path / "model.safetensors"])
+    whole = Layers(model, seed=0)
+    sliced = SlicedLayers(whole, model, Degrees(expert=4))
+    sliced.enter(3)
+    with LargestWrite() as largest:
+        units = [sliced.initial_values(unit) for unit in range(len(sliced.parameter_table.layers_by_unit))]
+        sliced.build_for_computation(1, torch.bfloat16)
+    assert largest.elements == max(map(len, units)) == 3 * 3 * 64 * 32
+    torch.testing.assert_close(slices.joined(weights_of(sliced)), weights_of(whole), rtol=0, atol=0)
+
+
+@with_transformers
+@pytest.mark.parametrize(
+    ("kind", "degrees", "words"),
+    [
+        ("llama", Degrees(tensor=4), "must divide the model's 2 heads"),
+        ("llama", Degrees(expert=2), "LlamaForCausalLM lacks an ep_plan"),
+        ("qwen3_moe", Degrees(expert=3), "3 workers can't divide the 8 experts"),
+    ],
+)
+def test_degrees_that_do_not_suit_a_model_are_refused(kind, degrees, words):
+    model = CausalLM(stock_model(kind).config)
+    with pytest.raises(ConfigError, match=words):
+        SlicedLayers(Layers(model, seed=0), model, degrees)
+
+
+@with_transformers
+def test_a_models_own_checkpointing_is_refused():
+    stock = stock_model("llama").train()
+    stock.activation_checkpointing_enable()
+    with pytest.raises(ConfigError, match=r"use training\.activation_checkpointing"):
+        Group(LoadedLM(stock, checks_loss=True), TWO).run(token_batches(1, VOCABULARY))
+
+
+class Gated(nn.Module):
+    """A block whose last matrix begins at zero, which would hide any wrong cut."""
+
+    def __init__(self, *, shifts: bool = False) -> None:
+        super().__init__()
+        self.shifts = shifts
+        self.norm = nn.LayerNorm(6)
+        self.up = nn.Linear(6, 10)
+        self.down = nn.Linear(5, 6)
+        nn.init.zeros_(self.down.weight)
+
+    def forward(self, x):
+        return (x.roll(1, 1) if self.shifts else x) + self.down(functional.glu(self.up(self.norm(x))))
+
+
+def own_layers(plan, *, shifts=False):
+    torch.manual_seed(0)
+    model = nn.Sequential(Gated(), Gated(), Gated(shifts=shifts), nn.Linear(6, 3))
+    model.tp_plan = plan
+    return model
+
+
+PLAN = {"*.up": "packed_colwise", "*.down": "rowwise", "3": "colwise_gather_output"}
+ON_PIECES = dict.fromkeys("12", "sequence_parallel")
+SQUARES = partial(functional.mse_loss, reduction="sum")
+INPUTS = torch.randn(3, 5, 6, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize("plan", [PLAN, PLAN | ON_PIECES])
+def test_a_scripts_own_layers_have_torchs_gradients(plan):
+    model = own_layers(plan)
+    for block in model[:3]:
+        nn.init.normal_(block.down.weight)
+    plain = copy.deepcopy(model)
+    loss = SQUARES(plain(INPUTS), INPUTS[..., :3])
+    loss.backward()
+    group = Group(model, TWO, loss=SQUARES)
+    group.positions[0].compare_with_whole(INPUTS)
+    expected = loss.item(), {name: weight.grad for name, weight in plain.named_parameters()}
+    assert_alike(group.run([(INPUTS, INPUTS[..., :3])]), expected)
+
+
+@pytest.mark.parametrize(
+    ("plan", "words"),
+    [
+        ({}, "Sequential lacks a tp_plan"),
+        (PLAN | {"*.up": "columns"}, "has the style columns"),
+        (PLAN | {"*.upp": "colwise"}, "matches no name"),
+        (PLAN | {"*.up": "colwise"}, "layer 0.*when a group cuts it"),
+        ({"*.up": "packed_colwise"}, "layer 0.*fails with RuntimeError"),
+        (PLAN | ON_PIECES, "layer 2.*computes other values"),
+    ],
+)
+def test_a_wrong_plan_is_refused(plan, words):
+    model = own_layers(plan, shifts=True)
+    with pytest.raises(ConfigError, match=words):
+        SlicedLayers(Layers(model, seed=0, loss=SQUARES), model, TWO).compare_with_whole(INPUTS)
+
+
+def test_hooks_on_gradients_are_refused():
+    model = own_layers(PLAN)
+    model[0].norm.weight.register_hook(lambda gradient: gradient.clamp(-1, 1))
+    with pytest.raises(ConfigError, match="sees only a part"):
+        SlicedLayers(Layers(model, seed=0, loss=SQUARES), model, TWO).check_gradient_hooks()
