@@ -1,6 +1,6 @@
 """Parts of the script's `Job`: what it tells about its worker, and the calls for pipeline parallelism."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -111,26 +111,27 @@ class PipelineCalls:
 
     def shard(
         self,
-        make: "MakeOptimizer | torch.optim.Optimizer",
+        make: "MakeOptimizer | torch.optim.Optimizer | Sequence[torch.optim.Optimizer]",
         model: "ModelHandle",
         *,
         groups: "ChooseOptions | None" = None,
-        schedule: "Schedule | None" = None,
+        schedule: "Schedule | Sequence[Schedule | None] | None" = None,
     ) -> "OptimizerHandle":
-        """Shard an elementwise optimizer of a pipeline over the workers, as ZeRO does; return its handle.
+        """Shard the optimizer of a pipeline over the workers, as ZeRO does; return its handle.
 
         Call it on every worker. A failed worker's shard is restored from an in-memory snapshot on another worker.
 
         Args:
-            make: an optimizer of torch over the model's parameters, or a function: parameter groups -> optimizer.
+            make: an optimizer of torch over the model's parameters, a list of such, or a function: parameter groups ->
+                optimizer.
             model: the handle that `pipeline` returned.
             groups: if `make` is a function: (name, shape) of a parameter -> options of its group, or None to freeze it.
                 By default only matrices have weight decay.
             schedule: the optimizer's scheduler, or a function optimizer -> scheduler; the job steps it. Without one,
-                rates are constant unless the config sets a schedule.
+                rates are constant unless the config sets a schedule. For a list of optimizers, a list of these.
 
         Raises:
-            ConfigError: it is not elementwise, or needs squared gradients per sample, which this job cannot give.
+            ConfigError: it can't step each weight alone, or needs squared gradients that this job cannot give.
 
         Example:
             pipeline = job.pipeline(model, dataset, loss=loss_fn)
@@ -139,7 +140,8 @@ class PipelineCalls:
         from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
 
         engine = self._layers_to_train("job.shard", needs_model=True)
-        self._given += [make, schedule]
+        for given in (make, schedule):
+            self._given += given if isinstance(given, list | tuple) else [given]
         return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
 
     def attempts(self) -> "Iterator[Attempt]":

@@ -7,6 +7,8 @@ replaying   dies in the middle of a snapshot
 rolled      dies in a recovery, when it has rolled the step forward
 deaf        doesn't hear the barrier's end, although the others pass it
 raises      its optimizer raises an error in the middle of its shard
+whole       dies while it steps a whole weight, whose owners wait for it
+unwhole     its optimizer raises an error for a whole weight
 rounds      its optimizer rounds differently, in all steps
 """
 
@@ -17,7 +19,7 @@ import sys
 from support.training import wait_until
 
 from elaswave import train
-from elaswave.engines.pipeline import origin
+from elaswave.engines.pipeline import origin, whole_steps
 from elaswave.engines.pipeline.local_shards import LocalShards
 from elaswave.engines.pipeline.step import StepEngine
 from elaswave.state.zero import stepper
@@ -102,6 +104,14 @@ class Windows:
                 die()
             return damaged
 
+        def step_whole(original, *arguments):
+            if self.is_due("whole", self._member.step + 1):
+                die()
+            if self.is_due("unwhole", self._member.step + 1):
+                fail()
+            original(*arguments)
+
+        wrap(whole_steps, "step_whole", step_whole)
         wrap(StepEngine, "_send_update", send_update)
         wrap(LocalShards, "step", step)
         wrap(ShardSnapshot, "apply_update", apply_update)

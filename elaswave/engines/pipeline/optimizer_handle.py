@@ -1,6 +1,7 @@
 """The optimizer that a script with pipeline parallelism holds, and how its update rule follows from the script's."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -22,7 +23,7 @@ from elaswave.engines.pipeline.build import (
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import ModelHandle
 from elaswave.engines.pipeline.script_optimizer import FixedOptions, ScriptOptimizer
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.state.zero import schema
 from elaswave.state.zero.schema import (
     ChooseOptions,
@@ -54,50 +55,49 @@ class OptimizerHandle:
     def __init__(
         self,
         engine: PipelineEngine,
-        make: MakeOptimizer | torch.optim.Optimizer,
+        make: Any,
         model: ModelHandle,
         *,
         groups: ChooseOptions | None = None,
-        schedule: Schedule | None = None,
+        schedule: Any = None,
     ) -> None:
-        """Derive the update rule from an optimizer and its schedule; `Job.shard` describes the arguments."""
+        """Derive the update rule from optimizers and their schedules; `Job.shard` describes the arguments."""
         if engine.optimizer is not None and engine.optimizer.model is model:
-            why = "a pipeline has one optimizer; give it a parameter group for each set of options"
+            why = "give all optimizers in one call, as a list: job.shard([muon, adamw], model)"
             raise ConfigError("job.shard", "a second call", why)
         self._engine = engine
         self.model = model
-        model.stand_ins.given_optimizer = make
-        self._of_script: ScriptOptimizer | None = None
+        given = _given_optimizers(make, schedule)
+        model.stand_ins.given_optimizers = [optimizer for optimizer, _ in given]
         table = model.stage.layers.parameter_table
         config = engine.member.config
         if not isinstance(make, ConfiguredOptimizer) and "clip_norm" not in config.training.model_fields_set:
             unclipped = config.training.model_copy(update={"clip_norm": 0.0})  # the default is for configs
             engine.member.set_config(config.model_copy(update={"training": unclipped}))
-        if config.optimizer.groups and (groups is not None or isinstance(make, torch.optim.Optimizer)):
+        if config.optimizer.groups and (groups is not None or given):
             why = "the script has groups of its own; leave these out, or give job.shard a function without groups="
             raise ConfigError("optimizer.groups", [group.names for group in config.optimizer.groups], why)
-        if isinstance(make, torch.optim.Optimizer):
-            if groups is not None:
-                raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
-            chosen_groups = groups_of_optimizer(make, model)
-            self._of_script = ScriptOptimizer(make, schedule if is_scheduler(schedule) else None)
-            schedule = _schedule_given(make, chosen_groups, schedule)
-            make = maker_of(make)
+        if given and groups is not None:
+            raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
+        self._of_script: list[tuple[ScriptOptimizer, UpdateRule]] = []
+        for optimizer, its_schedule in given:
+            its_groups = groups_of_optimizer(optimizer, model)
+            watched = ScriptOptimizer(optimizer, its_schedule if is_scheduler(its_schedule) else None)
+            its_schedule = _schedule_given(optimizer, its_schedule)
+            self._of_script.append((watched, self._rule(maker_of(optimizer), its_groups, its_schedule, len(given) > 1)))
+        if len(given) > 1:
+            from elaswave.state.zero.combined import combined
+
+            self.rule = combined([rule for _, rule in self._of_script], table.parameters)
+        elif given:
+            ((_, self.rule),) = self._of_script
         elif groups is not None:
-            chosen_groups = schema.groups_by_choice(table.parameters, groups)
+            self.rule = self._rule(make, schema.groups_by_choice(table.parameters, groups), schedule)
         else:
-            chosen_groups = configured_groups(config.optimizer, table.parameters, make)
-        if is_scheduler(schedule):
-            why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
-            raise ConfigError("schedule", type(schedule).__name__, why)
-        elementwise, state_schema = schema.discover_unfused(make, chosen_groups.options)
-        if elementwise is not make and engine.member.starts_as_main:  # a fused optimizer was replaced
-            log.info("the optimizer runs with fused=False, as fused kernels round by an element's place in its shard")
-        make = elementwise
-        options = self._options(make, chosen_groups, state_schema, schedule or schedule_for_script_optimizer(config))
-        self.rule = UpdateRule(make=make, groups=chosen_groups, schema=state_schema, options=options)
+            self.rule = self._rule(make, configured_groups(config.optimizer, table.parameters, make), schedule)
+        tiny = tiny_optimizer(self.rule.make, self.rule.groups)
         # An optimizer such as EWC says by `measures` in which steps it needs squared per-sample gradients.
-        self.measures: Callable[[int], bool] | None = getattr(tiny_optimizer(make, chosen_groups), "measures", None)
+        self.measures: Callable[[int], bool] | None = getattr(tiny, "measures", None)
         if self.measures is not None:
             if (degrees := config.parallelism.degrees).group_size > 1:
                 why = "the optimizer squares each sample's gradient, of which a group has only parts; leave these out"
@@ -106,6 +106,28 @@ class OptimizerHandle:
             model.stage.enable_squares(self.measures, config.training.train_batch_size)
         self._settings = self._describe_settings()
         engine.optimizer = self
+
+    def _rule(self, make: MakeOptimizer, groups: Groups, schedule: Any, is_one_of_several: bool = False) -> UpdateRule:
+        """Try an optimizer out, and return its rule: with one schema for all groups if it is elementwise."""
+        member = self._engine.member
+        if is_scheduler(schedule):
+            why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
+            raise ConfigError("schedule", type(schedule).__name__, why)
+        options_for = partial(self._options, schedule=schedule or schedule_for_script_optimizer(member.config))
+        try:
+            elementwise, state_schema = schema.discover_unfused(make, groups.options)
+        except NotElastic:
+            elementwise, state_schema = make, None
+        if elementwise is not make and member.starts_as_main:  # a fused optimizer was replaced
+            log.info("the optimizer runs with fused=False, as fused kernels round by an element's place in its shard")
+        if state_schema is None or is_one_of_several or groups.attributes:
+            from elaswave.state.zero.wholes import groups_with_read_attributes, rule_by_group
+
+            parameters = self.model.stage.layers.parameter_table.parameters
+            if state_schema is None or is_one_of_several or groups_with_read_attributes(make, groups, parameters):
+                return rule_by_group(make, groups, parameters, options_for)
+        options = options_for(elementwise, groups, state_schema)
+        return UpdateRule(make=elementwise, groups=groups, schema=state_schema, options=options)
 
     def _options(
         self,
@@ -177,9 +199,20 @@ class OptimizerHandle:
             ConfigError: the script has replaced a gradient, or has changed an option of its own optimizer.
         """
         self.model.stand_ins.check_and_withdraw()
-        if self._of_script is not None:
-            self._of_script.check_options(self.rule.options(self._open_step))
+        for optimizer, rule in self._of_script:
+            optimizer.check_options(rule.options(self._open_step))
         finish_step(self._engine.member)
+
+
+def _given_optimizers(make: Any, schedule: Any) -> list[tuple[torch.optim.Optimizer, Any]]:
+    """Return the optimizers that a script has made itself, each with its schedule; none if `make` is a function."""
+    given = [*make] if isinstance(make, list | tuple) else [make] * isinstance(make, torch.optim.Optimizer)
+    if not (callable(make) or (given and all(isinstance(optimizer, torch.optim.Optimizer) for optimizer in given))):
+        raise ConfigError("job.shard", text_of(make), "give an optimizer, a list of optimizers, or one function")
+    schedules = [*schedule] if isinstance(schedule, list | tuple) else [schedule] * len(given)
+    if len(schedules) != len(given):
+        raise ConfigError("schedule", text_of(schedule), "give a scheduler or None for each optimizer of the list")
+    return [*zip(given, schedules, strict=True)]
 
 
 def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) -> Groups:
@@ -204,6 +237,7 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
     if any(id(parameter) not in index_of for _, parameter in parameters):
         index_of |= {id(parameter): index for index, parameter in enumerate(model.parameters())}
     group_numbers: list[int | None] = [None] * len(table.parameters)
+    attributes: dict[str, Mapping[str, Any]] = {}
     for number, parameter in parameters:
         if id(parameter) not in index_of:
             problem = f"group {number} has a parameter of shape {tuple(parameter.shape)} that the model lacks"
@@ -211,16 +245,18 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
             why = f"{problem}; {remedy}"
             raise ConfigError("optimizer", type(optimizer).__name__, why)
         group_numbers[index_of[id(parameter)]] = number if parameter.requires_grad else None
-    return schema.make_groups(table.parameters, group_numbers, options_of(optimizer))
+        if plain := {name: value for name, value in vars(parameter).items() if isinstance(value, int | float | str)}:
+            attributes[table.parameters[index_of[id(parameter)]].name] = plain
+    return replace(schema.make_groups(table.parameters, group_numbers, options_of(optimizer)), attributes=attributes)
 
 
-def _schedule_given(optimizer: torch.optim.Optimizer, groups: Groups, schedule: Schedule | None) -> Schedule | None:
+def _schedule_given(optimizer: torch.optim.Optimizer, schedule: Schedule | None) -> Schedule | None:
     """Turn the schedule that came with a script's optimizer into a function that makes a scheduler, or None.
 
     Raises ConfigError if the optimizer has a scheduler that the script did not pass on.
     """
     if is_scheduler(schedule):
-        return scheduler_copier(schedule, optimizer, tiny_optimizer(maker_of(optimizer), groups))
+        return scheduler_copier(schedule, optimizer, torch.optim.Optimizer([torch.zeros(1)], {}))
     if schedule is None and any("initial_lr" in group for group in optimizer.param_groups):
         why = "a scheduler was made for this optimizer; give it as schedule=, it is stepped by the job"
         raise ConfigError("schedule", None, why)

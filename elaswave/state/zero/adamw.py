@@ -46,11 +46,12 @@ class AdamW(torch.optim.Optimizer):
         for group in self.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
-                    values = (parameter, self._state_of(parameter), parameter.grad)
-                    single_group = {**group, "params": [parameter]}
-                    whole_range = torch.tensor([[0, parameter.numel()]])
-                    self._update(values, whole_range, single_group, scale=1.0)
+                    self._step_parameter(parameter, parameter.grad, group)
         return loss
+
+    def _step_parameter(self, parameter: torch.Tensor, gradient: torch.Tensor, group: Mapping[str, Any]) -> None:
+        values = (parameter, self._state_of(parameter), gradient)
+        self._update(values, torch.tensor([[0, parameter.numel()]]), {**group, "params": [parameter]}, scale=1.0)
 
     @torch.no_grad()
     def step_shard(self, shard: Shard, group_ranges: Sequence[torch.Tensor], scale: float) -> None:

@@ -2,7 +2,8 @@
 
 Blocks keep an optimizer's temporary tensors small, and on a CPU all its passes and the digests find their elements in
 the cache. A snapshot in host memory passes through its holder's device in blocks. Each block gets a new optimizer,
-whose parameters are views of it, unless the optimizer has a `step_shard`.
+whose parameters are views of it, unless the optimizer has a `step_shard`. Weights that must be whole are stepped
+before, by `step_whole`, and a block only copies their results.
 """
 
 import sys
@@ -22,8 +23,9 @@ from elaswave.base.kernels.loops import to_float
 from elaswave.base.ranges import Range, Ranges, count, intersect, join
 from elaswave.base.tensor_blocks import Scalars, ShardSlot
 from elaswave.communicator.spans import blocks
+from elaswave.errors import NotElastic
 from elaswave.state.numerics.digests import digest_of_all
-from elaswave.state.zero.schema import FRESH, MASTER, Options, UpdateRule, group_marks
+from elaswave.state.zero.schema import FRESH, MASTER, Options, UpdateRule, Whole, eagerly, group_marks, trial_shape
 from elaswave.state.zero.skipping import lagging_in, lagging_scalars
 
 Tensors = Mapping[str, torch.Tensor]  # flat, by kind
@@ -43,7 +45,9 @@ class Update:
 
     Attributes:
         rows: the reduced gradient, as float32 or fixed-point sums; then the weights to start from, if these aren't
-            those of the version before. They are not changed.
+            those of the version before. They are not changed. Where a weight was stepped whole, they have its results:
+            the first kind of state, the new values, and further kinds of state.
+        has_start: false if a second row only has such results.
         scale: a factor on the gradient, as for clipping.
         skipped: the global range of each weight of the model that has no gradient, and so keeps its state.
         scalars: state that is not the optimizer's, to be stored with the version.
@@ -51,6 +55,7 @@ class Update:
 
     version: int
     rows: Sequence[torch.Tensor]
+    has_start: bool = True
     scale: float = 1.0
     skipped: Sequence[Range] = ()
     scalars: Scalars = field(default_factory=dict)
@@ -92,7 +97,7 @@ class Stepper:
         slot.version = None
         rule = self._rule
         options = rule.options(update.version)
-        cohorts, lagging = self._cohorts(slot.scalars, update.skipped)
+        cohorts, lagging = self.cohorts(slot.scalars, update.skipped)
         runs_by_cohort = [self._runs_by_block(cohorts[0].ranges), *(self._find_runs(c.ranges) for c in cohorts[1:])]
         stepped: dict[int, Scalars] = {}  # the new scalars of each cohort, which are the same in every block
         for number, ranges in enumerate(self._blocks):
@@ -104,11 +109,14 @@ class Stepper:
             gradient, *start = (self._on_device(row[place]) for row in update.rows)
             if looks:
                 looks[0](ranges, tensors)
-            if start:
+            if start and update.has_start:
                 tensors[MASTER].copy_(start[0])
             for index, (cohort, runs) in enumerate(zip(cohorts, runs_by_cohort, strict=True)):
-                if index not in stepped or any(map(len, runs[number])):
-                    stepped[index] = step_block(rule, tensors, gradient, update.scale, runs[number], options, cohort)
+                left = runs[number]
+                if rule.wholes:
+                    left = _copy_results(rule, tensors, start and [start[0], gradient, *start[1:]], left)
+                if index not in stepped or any(map(len, left)):
+                    stepped[index] = step_block(rule, tensors, gradient, update.scale, left, options, cohort)
             if looks:
                 looks[1](ranges, tensors)
             if slot.raw.is_cpu and self._device != CPU:
@@ -129,7 +137,7 @@ class Stepper:
             return tensor
         return _queue_copy(torch.empty_like(tensor, device=self._device), tensor)
 
-    def _cohorts(self, scalars: Scalars, skipped: Sequence[Range]) -> tuple[list[Cohort], dict[Range, Scalars]]:
+    def cohorts(self, scalars: Scalars, skipped: Sequence[Range]) -> tuple[list[Cohort], dict[Range, Scalars]]:
         """Return the cohorts of a step, and the state before it of each weight that lags or is skipped.
 
         The first cohort has the weights that don't lag (see `skipping`); usually there is no other.
@@ -165,6 +173,15 @@ class Stepper:
             [torch.tensor(runs_in_shard(block, spans), dtype=torch.int64).view(-1, 2) for spans in spans_by_group]
             for block in self._blocks
         ]
+
+
+def _copy_results(rule: UpdateRule, tensors: Tensors, results: Sequence[torch.Tensor], runs: Runs) -> Runs:
+    """Copy the results of weights that were stepped whole into a block, and return the runs that are left to step."""
+    for number in rule.groups.whole:
+        for kind, row in zip(rule.group_schemas[number].stored_as.values(), results, strict=False):
+            for first, last in runs[number].tolist():
+                tensors[kind][first:last] = row[first:last]
+    return [of_group[:0] if number in rule.groups.whole else of_group for number, of_group in enumerate(runs)]
 
 
 def _queue_copy(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
@@ -216,9 +233,7 @@ def step_block(
         }
     else:
         optimizer, views = _optimizer_of_block(rule, tensors, as_float(gradient) * scale, runs)
-    _bind(optimizer, rule, views, cohort.scalars)
-    for group, group_options in zip(optimizer.param_groups, options, strict=True):
-        group.update(group_options)
+    _bind(optimizer, rule, views, cohort.scalars, options)
     if rule.steps_shards:
         cast(Any, optimizer).step_shard((tensors[MASTER], tensors, gradient), runs, scale)
     else:
@@ -227,38 +242,66 @@ def step_block(
     return _read_scalars(optimizer, rule, views)
 
 
+def step_whole(
+    rule: UpdateRule, whole: Whole, tensors: Tensors, gradient: torch.Tensor, options: Options, scalars: Scalars
+) -> None:
+    """Step one weight, whose values and state are `tensors` in its shape.
+
+    Raises NotElastic if the optimizer keeps state for it that the trials on small weights haven't shown.
+    """
+    parameter = nn.Parameter(tensors[MASTER])
+    parameter.grad = gradient
+    vars(parameter).update(whole.attributes)
+    optimizer = rule.make_optimizer([[parameter] * (number == whole.group) for number in range(len(rule.groups.spans))])
+    _bind(optimizer, rule, {parameter: tensors}, scalars, options)
+    with eagerly():
+        optimizer.step()
+    schema = rule.group_schemas[whole.group]
+    shapes = dict.fromkeys(schema.scalars, ()) | dict.fromkeys(schema.kinds, whole.shape)
+    for name, value in optimizer.state[parameter].items():
+        if getattr(value, "shape", ()) != shapes.get(name):
+            why = f"cannot be sharded: for {whole.name}, it keeps other state {name!r} than for small weights"
+            raise NotElastic("optimizer", schema.optimizer, why, "keep the same state per element for all of a group")
+    _copy_back_replaced(optimizer, {parameter: tensors})
+
+
 def _optimizer_of_block(
     rule: UpdateRule, tensors: Tensors, gradient: torch.Tensor, runs: Runs
 ) -> tuple[torch.optim.Optimizer, dict[nn.Parameter, Tensors]]:
     """Make an optimizer whose parameters are the `runs` of a block, and return it with their views of the state."""
     views: dict[nn.Parameter, Tensors] = {}
     groups = list[list[nn.Parameter]]()
-    for runs_of_group in runs:
+    for number, runs_of_group in enumerate(runs):
         groups.append([])
+        stored_as = rule.group_schemas[number].stored_as if rule.group_schemas else None
+        state = {name: tensors[kind] for name, kind in stored_as.items()} if stored_as else tensors
         for first, last in runs_of_group.tolist():
             parameter = nn.Parameter(tensors[MASTER][first:last])
             parameter.grad = gradient[first:last]
-            views[parameter] = {kind: tensor[first:last] for kind, tensor in tensors.items()}
+            views[parameter] = {name: tensor[first:last] for name, tensor in state.items()}
             groups[-1].append(parameter)
         # One dummy element for each group keeps the group's scalars, even if the block has no part of the group.
-        sentinel = nn.Parameter(torch.zeros(1, dtype=torch.float32))
-        sentinel.grad = torch.zeros(1, dtype=torch.float32)
+        sentinel = nn.Parameter(torch.zeros(rule.groups.dummy_shapes[number], dtype=torch.float32))
+        sentinel.grad = torch.zeros_like(sentinel)
         views[sentinel] = {}
         groups[-1].append(sentinel)
     return rule.make_optimizer(groups), views
 
 
-def _bind(optimizer: torch.optim.Optimizer, rule: UpdateRule, views: Views, scalars: Scalars) -> None:
-    """Give an empty optimizer its state: the `views`, and the `scalars`, such as step counts."""
-    schema = rule.schema
-    for index, group in enumerate(optimizer.param_groups):  # some scalars are only kept with certain options
+def _bind(optimizer: torch.optim.Optimizer, rule: UpdateRule, views: Views, scalars: Scalars, options: Options) -> None:
+    """Give an empty optimizer its state (the `views`, and the `scalars`, such as step counts) and a step's options."""
+    for index, (group, group_options) in enumerate(zip(optimizer.param_groups, options, strict=True)):
+        schema = rule.schemas_by_index.get(index, rule.schema)  # some scalars are only kept with certain options
         names = {name: f"{index}.group.{name}" for name in schema.group_scalars}
         group.update((name, scalars[key]) for name, key in names.items() if key in scalars)
+        group.update(group_options)
         for parameter in () if scalars[FRESH] else group["params"]:
             state = optimizer.state[parameter]
             for kind, dtype in schema.kinds.items():
                 if kind != MASTER:
-                    state[kind] = views[parameter][kind] if views[parameter] else torch.zeros(1, dtype=dtype)
+                    state[kind] = (
+                        views[parameter][kind] if views[parameter] else torch.zeros_like(parameter, dtype=dtype)
+                    )
             for name, dtype in schema.scalars.items():
                 if (key := f"{index}.{name}") in scalars:
                     state[name] = scalars[key] if dtype is None else torch.tensor(scalars[key], dtype=dtype)
@@ -278,7 +321,7 @@ def _read_scalars(optimizer: torch.optim.Optimizer, rule: UpdateRule, views: Vie
     scalars: dict[str, float | int | bool | None] = {FRESH: False, **group_marks(rule.groups)}
     for index, group in enumerate(optimizer.param_groups):
         state = optimizer.state[next(parameter for parameter in reversed(group["params"]) if not views[parameter])]
-        for name, dtype in rule.schema.scalars.items():
+        for name, dtype in rule.schemas_by_index.get(index, rule.schema).scalars.items():
             if name in state:
                 scalars[f"{index}.{name}"] = state[name] if dtype is None else state[name].item()
         scalars |= {f"{index}.group.{name}": group[name] for name in rule.schema.group_scalars if name in group}
@@ -304,4 +347,12 @@ def trial_digest(rule: UpdateRule, device: torch.device) -> int:
         stepper.apply(slot, Update(version=version, rows=[numbers[version]]))
         if device != CPU:
             torch.accelerator.synchronize(device)
-    return digest_of_all(slot.tensors)
+    results = dict(slot.tensors)
+    for group, dims in rule.groups.whole.items():
+        whole = Whole("a trial", trial_shape(dims), (), group, {})
+        gradient, values = (torch.randint(-99, 99, (2, *whole.shape), generator=generator) / 128).to(device)
+        kinds = rule.group_schemas[group].kinds
+        tensors = {name: torch.zeros_like(values, dtype=dtype) for name, dtype in kinds.items()} | {MASTER: values}
+        step_whole(rule, whole, tensors, gradient, options, {FRESH: True})
+        results[str(group)] = values
+    return digest_of_all(results)

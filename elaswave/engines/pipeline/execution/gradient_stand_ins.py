@@ -5,7 +5,7 @@ The gradient is then spread over the workers' sums, so no parameter can show it.
 Changing it or reading its values raises an error.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Self
 
 import torch
@@ -23,8 +23,8 @@ USED = (
     "the parameter's register_hook"
 )
 OTHER_OPTIMIZER = (
-    "stepping it has no effect on a pipeline; give job.shard one optimizer, with a parameter group for each set of "
-    "options, and call step() of the handle that it returns"
+    "stepping it has no effect on a pipeline; give job.shard a list of all optimizers, and call "
+    "step() of the handle that it returns"
 )
 
 
@@ -59,7 +59,7 @@ class GradientStandIns:
         self._shown: dict[nn.Parameter, StandIn] = {}
         self._hook: RemovableHandle | None = None
         self.are_shown = False
-        self.given_optimizer: object = None  # the first argument of `job.shard`
+        self.given_optimizers: Sequence[torch.optim.Optimizer] = ()  # to `job.shard`
 
     def show(self, parameters: Iterable[nn.Parameter]) -> None:
         """Give these parameters stand-ins, too, unless they are frozen."""
@@ -95,6 +95,6 @@ class GradientStandIns:
         """
         for group in optimizer.param_groups:
             for parameter in self._shown.keys() & group["params"]:
-                if optimizer is not self.given_optimizer:
+                if optimizer not in self.given_optimizers:
                     raise ConfigError("optimizer", type(optimizer).__name__, OTHER_OPTIMIZER)
                 parameter.grad = None

@@ -88,8 +88,8 @@ REFUSED: dict[str, tuple[Habit, str]] = {
     "momentum": (lambda script: script.sgd.param_groups[0].update(momentum=0.5), "momentum = 0.5.*schedule="),
     "a scheduler that the job lacks": (lambda script: StepLR(script.sgd, 1).step(), "schedule="),
     "a new group": (lambda script: script.sgd.add_param_group({"params": [torch.ones(1)]}), "before job.shard"),
-    "another optimizer": (lambda script: torch.optim.Adam(script.net.parameters()).step(), "one optimizer"),
-    "a second job.shard": (lambda script: script.job.shard(torch.optim.Adam, script.model), "has one optimizer"),
+    "another optimizer": (lambda script: torch.optim.Adam(script.net.parameters()).step(), "list of all optimizers"),
+    "a second job.shard": (lambda script: script.job.shard(torch.optim.Adam, script.model), "in one call"),
     "scaling the loss": (lambda script: torch.amp.GradScaler("cpu").scale(script.loss), "GradScaler.*bf16"),
     "a scaler's step": (lambda script: torch.amp.GradScaler("cpu").step(script.handle), "GradScaler.*bf16"),
 }
@@ -140,13 +140,3 @@ def test_a_scaler_that_is_turned_off_does_no_harm():
     assert (
         train(lambda script: (scaler.scale(script.loss), scaler.step(script.sgd), scaler.update())) == without_habit()
     )
-
-
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
-@pytest.mark.parametrize("is_object", [False, True])
-def test_the_muon_of_torch_is_refused_with_a_remedy(is_object: bool):
-    layer = nn.Linear(4, 4, bias=False)
-    with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
-        model = job.pipeline([layer], TensorDataset(X, X), loss=nn.MSELoss())
-        with pytest.raises(ConfigError, match=r"Muon.*use an elementwise optimizer"):
-            job.shard(torch.optim.Muon(layer.parameters()) if is_object else torch.optim.Muon, model)
