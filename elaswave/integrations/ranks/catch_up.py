@@ -399,7 +399,8 @@ class RankCatchUp:
         if paths := snapshots.paths_unlike(values_of(as_bytes(package["at_wait"])), alike_so_far):
             step = loop.member.step + int(loop.status.is_in_step)
             worker_log.warning(UNLIKE.format(rank=loop.ranks.own, paths=format_paths(sorted(paths)), step=step))
-            loop.script.changes.lost.update(paths)
+            if self._step_copies.are_lacking:  # else they come from the rank's own batch, and are right
+                loop.script.changes.lost.update(paths)
 
     def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
         """Finish the catch-up once this process has joined: take the survivors' snapshots, gradients and logs.

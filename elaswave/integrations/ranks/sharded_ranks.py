@@ -218,18 +218,19 @@ class ShardedRanks(RanksOfShards):
         own_row = None
         if is_witness and self._point is not None:
             known = snapshots.known_values(self._point.rank, ranks)
-            own_row = [known, sorted(snapshots.changed_paths()), sorted(snapshots.differing)]
+            passing = [path for path, record in snapshots.present_values().records.items() if record.is_passing]
+            own_row = [known, sorted(snapshots.changed_paths()), sorted(snapshots.differing), passing]
         rows = [*filter(None, states.all_gather(self._workers.group, own_row))]
-        stored = {rank: values for known, _, _ in rows for rank, values in known.items()}
-        outdated = {path for _, changed, _ in rows for path in changed}
-        snapshots.differing.update(path for _, _, differing in rows for path in differing)
+        stored = {rank: values for known, *_ in rows for rank, values in known.items()}
+        outdated = {path for _, changed, *_ in rows for path in changed}
+        snapshots.differing.update(path for _, _, differing, _ in rows for path in differing)
         if self._ranks.own in stored:
             values = values_of(as_bytes(stored[self._ranks.own]))
             snapshots.restore(values, {*values.paths} - outdated)
         lacking = snapshots.differing & outdated if len(stored) == len(ranks) else snapshots.differing
         if lacking and self._workers.is_first:
             worker_log.warning(LACKS.format(ranks=", ".join(map(str, ranks)), paths=format_paths(sorted(lacking))))
-            self._script.changes.lost.update(lacking)
+            self._script.changes.lost.update(lacking.difference(*(passing for *_, passing in rows)))
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 

@@ -56,6 +56,7 @@ class StepCopies:
         self._kept = loop.kept
         self._snapshots = snapshots
         self._use = Use.NONE
+        self.are_lacking = False  # this replacement has only the survivors' newer gradients and weights
         self._copies = Copies()
         self._granted_bytes: int | None = None
         self._updated = dict[torch.Tensor, torch.Tensor]()  # the survivors' weights, until the script's update
@@ -125,7 +126,8 @@ class StepCopies:
         """
         self._use = Use.NONE if copies is None else Use.TAKEN
         self._copies = Copies(*copies or ())
-        if copies is None:
+        self.are_lacking = copies is None
+        if self.are_lacking:
             worker_log.warning(NEWER_STATE.format(rank=self._loop.ranks.own, step=step))
 
     def _put_in_place(self) -> None:

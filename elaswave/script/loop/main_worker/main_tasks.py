@@ -64,7 +64,7 @@ BARRIERS = struct.Struct(">Q")
 PATIENCE_SHARE = 0.5
 """Longest wait for the main worker, as a share of `collective_timeout_s`, after which it gives up on this one."""
 LEFT_OUT = "what only the main worker does in step {step} is left out, as its successor can't repeat that step here"
-UNDONE = "what only the main worker does {place} is left out, as no successor can join"
+UNDONE = "what only the main worker does in step {step} is left out, as no successor can join"
 
 
 _task_numbers = itertools.count()
@@ -367,9 +367,10 @@ class MainTasks:
             if is_of_script and main_restart.lacks_setup(member.client.newest_view):
                 main_restart.after_training(loop)
             note_left_out(successor.WITHOUT_SETUP.format(rank=member.rank))
-        elif is_first_rank and main_restart.is_due(loop):
-            place = f"in step {member.step + 1}" if loop.status.is_in_step else f"after step {member.step}"
-            note_left_out(UNDONE.format(place=place))
+        elif (
+            is_first_rank and main_restart.is_due(loop) and loop.status.is_in_step
+        ):  # a restart repeats what follows it
+            note_left_out(UNDONE.format(step=member.step + 1))
 
     # -- barriers ------------------------------------------------------------------------------------------------
 

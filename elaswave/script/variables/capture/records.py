@@ -254,6 +254,11 @@ class Record:
     def is_alias(self) -> bool:
         return self.head.startswith('["alias"')
 
+    @property
+    def is_passing(self) -> bool:
+        """Whether the value is an object that was made anew, as a batch or a loss is, and no number or running sum."""
+        return not (self.is_lasting or self.head.startswith('["value"'))
+
     def has_value_of(self, other: "Record") -> bool:
         if self.head != other.head or self.data != other.data or len(self.entries) != len(other.entries):
             return False
