@@ -1,4 +1,4 @@
-"""Blends data sets by weights. Source and sample follow from the seed and the position.
+"""Blends data sets by weights. The source of a sample follows from its position in the training.
 
 The sources are the leaves of a Huffman tree, and each fork deals its positions evenly to its two sides. In any stretch
 of positions a fork is off by less than one, of which a source feels only its share. The weights on the way to the root
@@ -13,13 +13,11 @@ import heapq
 from bisect import bisect_right
 from collections.abc import Sequence
 from fractions import Fraction
+from functools import cached_property
 from itertools import accumulate
 from typing import Any, NamedTuple
 
 import torch
-
-from elaswave.base.splitmix import mix
-from elaswave.engines.pipeline.data.microbatch import shuffled_index
 
 
 class _Fork(NamedTuple):
@@ -47,42 +45,24 @@ def _tree_of(weights: Sequence[Fraction]) -> _Fork | int:
     return trees[0][2]
 
 
-class Blend:
-    """The samples of some data sets, one set after the other, and the order in which a training reads them.
+class Shares:
+    """Deals the positions of a training to sources; each gets the part that its weight has of their sum."""
 
-    Attributes:
-        leads: by how many samples each source is ahead of a training that had this order from its start; or empty.
-    """
+    def __init__(self, weights: Sequence[float]) -> None:
+        self._num_sources = len(weights)
+        self._tree = _tree_of(_exact(weights))
 
-    repeatable = True
-
-    def __init__(self, datasets: Sequence[Any], weights: Sequence[float]) -> None:
-        """Join the data sets; each gets the part of all positions that its weight has of their sum."""
-        self._datasets = datasets
-        self._first_samples = list(accumulate(map(len, datasets), initial=0))
-        self._weights = [Fraction(str(weight)) for weight in weights]  # so that 0.7 and 0.3 are the same as 7 and 3
-        self._tree = _tree_of(self._weights)
-        self.leads: Sequence[int] = ()
-
-    def __len__(self) -> int:
-        return self._first_samples[-1]
-
-    def sample(self, index: int) -> torch.Tensor:
-        number = bisect_right(self._first_samples, index) - 1
-        return self._datasets[number].sample(index - self._first_samples[number])
-
-    def index_at(self, seed: int, position: int) -> int:
-        """Return the sample that a training reads after `position` others."""
+    def deal(self, position: int) -> tuple[int, int]:
+        """Return the source that gets a position, and how many earlier ones it has got."""
         node = self._tree
         while isinstance(node, _Fork):
             left = node.left_of(position)
             node, position = (node.left, left) if node.left_of(position + 1) > left else (node.right, position - left)
-        num_read = position + (self.leads[node] if self.leads else 0)
-        return self._first_samples[node] + shuffled_index(mix(seed) ^ node, num_read, len(self._datasets[node]))
+        return node, position
 
-    def counts_at(self, position: int) -> tuple[int, ...]:
-        """Return how many samples of each source a training has read before a position."""
-        counts = list(self.leads or [0] * len(self._datasets))
+    def counts_at(self, position: int) -> list[int]:
+        """Return how many of the positions before this one each source has got."""
+        counts = [0] * self._num_sources
         waiting = [(self._tree, position)]
         while waiting:
             node, positions = waiting.pop()
@@ -90,19 +70,39 @@ class Blend:
                 left = node.left_of(positions)
                 waiting += [(node.left, left), (node.right, positions - left)]
             else:
-                counts[node] += positions
-        return tuple(counts)
+                counts[node] = positions
+        return counts
 
-    def go_on_at(self, position: int, counts: Sequence[int]) -> None:
-        """Let each source go on behind its count of samples at a position; counts of other sources are ignored."""
-        self.leads = ()
-        usual = self.counts_at(position)
-        if len(counts) == len(usual) and tuple(counts) != usual:
-            self.leads = [count - usual_count for count, usual_count in zip(counts, usual, strict=True)]
+
+def _exact(weights: Sequence[float]) -> list[Fraction]:
+    return [Fraction(str(weight)) for weight in weights]  # so that 0.7 and 0.3 are the same as 7 and 3
+
+
+class Blend:
+    """The samples of some data sets, one set after the other, and their weights."""
+
+    repeatable = True
+
+    def __init__(self, datasets: Sequence[Any], weights: Sequence[float]) -> None:
+        self.datasets = datasets
+        self.weights = weights
+        self._first_samples = list(accumulate(map(len, datasets), initial=0))
+
+    def __len__(self) -> int:
+        return self._first_samples[-1]
+
+    def sample(self, index: int) -> torch.Tensor:
+        number = bisect_right(self._first_samples, index) - 1
+        return self.datasets[number].sample(index - self._first_samples[number])
+
+    @cached_property
+    def identities(self) -> list[str]:
+        return [dataset.identity() for dataset in self.datasets]
 
     def identity(self) -> str:
         """Return a digest of the sources, and of each one's weight against that of itself and all later ones."""
-        rests = list(accumulate(reversed(self._weights)))[::-1]
-        ratios = [(weight / rest).as_integer_ratio() for weight, rest in zip(self._weights, rests, strict=True)]
-        text = f"{ratios} {[dataset.identity() for dataset in self._datasets]}"
+        weights = _exact(self.weights)
+        rests = list(accumulate(reversed(weights)))[::-1]
+        ratios = [(weight / rest).as_integer_ratio() for weight, rest in zip(weights, rests, strict=True)]
+        text = f"{ratios} {self.identities}"
         return hashlib.sha256(text.encode()).hexdigest()[:16]

@@ -14,7 +14,7 @@ optional:
 import hashlib
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Protocol
@@ -25,12 +25,13 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.base.splitmix import mix
-from elaswave.config import SOURCES, Config, Model
+from elaswave.config import SOURCES, Config, Data, Model
 from elaswave.config.training import TOKEN_SOURCES, Source, tasks_of
 from elaswave.engines.pipeline.data.blend import Blend
+from elaswave.engines.pipeline.data.course import Part, Tasks
 from elaswave.engines.pipeline.data.files import Tell, ignore
 from elaswave.engines.pipeline.data.held_out import Subset, hold_out
-from elaswave.engines.pipeline.data.microbatch import Order, SampleIds, permute
+from elaswave.engines.pipeline.data.microbatch import SampleIds, permute
 from elaswave.engines.pipeline.data.sources import (
     check_size,
     check_untrained,
@@ -148,15 +149,12 @@ class MaskedDataset:
         return sorted(permute(i, self._sequence_length, mix(index)) for i in range(self._num_masked))
 
 
-# A sequence of tasks: the step alone determines which data it reads, so a change of task moves no state.
-
-
 class TaskSequence:
-    """The samples of all tasks, one after the other. Each task is (first step, data); the first begins with step 1."""
+    """The samples of all tasks, one after the other. `tasks` has each with its start, as in `tasks_of`."""
 
     def __init__(self, tasks: Sequence[tuple[int, Dataset]]) -> None:
-        """Join the data sets of `tasks`, each (first step, data); raise ConfigError unless their samples are alike."""
-        self._first_steps = [step for step, _ in tasks]
+        """Join the data sets of `tasks`; raise ConfigError unless their samples are alike."""
+        self.tasks = tasks
         self._datasets = [data for _, data in tasks]
         self._first_samples = list(accumulate((len(dataset) for dataset in self._datasets), initial=0))
         self.repeatable = all(getattr(dataset, "repeatable", False) for dataset in self._datasets)
@@ -192,37 +190,43 @@ class TaskSequence:
     def _task_of(self, index: int) -> int:
         return bisect_right(self._first_samples, index) - 1
 
-    def task_at(self, step: int) -> Dataset:
-        return self._datasets[bisect_right(self._first_steps, step) - 1]
-
-    def task_span(self, step: int) -> tuple[int, int, int]:
-        """Return the first step, the first sample and the number of samples of the task that a step trains on."""
-        task = bisect_right(self._first_steps, step) - 1
-        return self._first_steps[task], self._first_samples[task], len(self._datasets[task])
-
     def identity(self) -> str:
-        """Return a digest of each task's first step and data, which is the same on every worker."""
-        text = " ".join(
-            f"{step} {dataset.identity()}" for step, dataset in zip(self._first_steps, self._datasets, strict=True)
-        )
+        """Return a digest of each task's start and data, which is the same on every worker."""
+        text = " ".join(f"{start} {dataset.identity()}" for start, dataset in self.tasks)
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def task_span_of(dataset: Dataset, step: int) -> tuple[int, int, int]:
-    """Return the first step, the first sample and the number of samples of the task that a step belongs to."""
-    return dataset.task_span(step) if isinstance(dataset, TaskSequence) else (1, 0, len(dataset))
+def tasks_in(dataset: Dataset) -> Tasks:
+    """Return the parts of each task of a data set. They are named by their sizes, and streams by their contents."""
+    tasks: dict[int, list[Part]] = {}
+    first_sample = 0
+    for start, task in dataset.tasks if isinstance(dataset, TaskSequence) else [(1, dataset)]:
+        samples = task.samples if isinstance(task, TokenBatches) else task
+        sources: Iterable[tuple[Dataset, str, float | None]] = (
+            zip(samples.datasets, samples.identities, samples.weights, strict=True)
+            if isinstance(samples, Blend)
+            else [(samples, samples.identity(), None)]
+        )
+        uses = Counter[str]()  # a blend may list the same data twice, which are then two sources
+        for source, identity, weight in sources:
+            in_order = getattr(source, "in_order", False)
+            name = f"the stream {identity}" if in_order else f"the data set of {len(source):,} samples"
+            part = Part(name, identity + "+" * uses[identity], len(source), first_sample, weight, in_order)
+            tasks.setdefault(start, []).append(part)
+            uses[identity] += 1
+            first_sample += len(source)
+    return tasks
 
 
-def blend_of(dataset: Dataset, step: int) -> Blend | None:
-    task = dataset.task_at(step) if isinstance(dataset, TaskSequence) else dataset
-    samples = task.samples if isinstance(task, TokenBatches) else task
-    return samples if isinstance(samples, Blend) else None
-
-
-def order_of(dataset: Dataset, step: int) -> Order | None:
-    """Return the order in which a step's task reads its samples if it is a blend; all other data are shuffled."""
-    blend = blend_of(dataset, step)
-    return None if blend is None else blend.index_at
+def named_tasks(tasks: Tasks, data: Data) -> Tasks:
+    """Give the parts of a config's data set the names and the settings that they have in the config."""
+    return {
+        start: [
+            part._replace(name=source.path or source.kind, setting=source.key if source.path else source.kind_key)
+            for part, source in zip(tasks[start], sources, strict=True)
+        ]
+        for start, sources in tasks_of(data).items()
+    }
 
 
 def _source_key(number: int) -> str:
@@ -254,8 +258,12 @@ def split_data(config: Config, tell: Tell = ignore) -> tuple[Dataset, dict[str, 
     config = complete(config)
     check_untrained(config)
     tasks = tasks_of(config.data)
+    firsts = _first_uses(tasks.values())
     opened = {
-        source: _open(config, source, number, tell) for number, task in enumerate(tasks.values()) for source in task
+        source: _open(config, source, number, tell)
+        for number, task in enumerate(tasks.values())
+        for source in task
+        if firsts[source] == source
     }
     opened |= {source: _open(config, source, 0, tell) for source in held_out_sources(config)}
     batch_format = _batch_format(config, opened.values())
@@ -264,9 +272,20 @@ def split_data(config: Config, tell: Tell = ignore) -> tuple[Dataset, dict[str, 
         return TokenBatches(dataset, batch_format) if batch_format and source.kind in TOKEN_SOURCES else dataset
 
     trained, held_out = _take_held_out(config, opened)
-    joined = [(step, with_batches(_blended(task, trained), task[0])) for step, task in tasks.items()]
+    trained = {source: trained[first] for source, first in firsts.items()}
+    joined = [(start, with_batches(_blended(task, trained), task[0])) for start, task in tasks.items()]
     named = {name: with_batches(held_out[source], source) for source, name in _names_of(config, held_out)}
     return TaskSequence(joined) if config.data.switches else joined[0][1], named
+
+
+def _first_uses(tasks: Iterable[Sequence[Source]]) -> dict[Source, Source]:
+    """Return for each source the one that is opened and evaluated: of parts of blends, the first with its files."""
+    firsts: dict[object, Source] = {}
+    return {
+        source: firsts.setdefault(source if source.weight is None else (source.kind, source.path), source)
+        for task in tasks
+        for source in task
+    }
 
 
 def _batch_format(config: Config, datasets: Collection[Dataset]) -> BatchFormat | None:
@@ -318,7 +337,7 @@ def _names_of(config: Config, held_out: Collection[Source]) -> Iterator[tuple[So
         if source.is_held_out:
             yield source, f"{name} ({config.data.held_out_split})" if config.data.held_out_split else name
         else:
-            yield source, f"task {numbers[source]} ({name})" if config.data.switches else name
+            yield source, f"task {numbers[source]} ({name})" if config.data.switches and is_alone_in_task else name
 
 
 def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:

@@ -1,27 +1,27 @@
-"""Chooses the samples of a micro-batch by a pure function of seed, step and id, so no loader state can be lost.
+"""Shuffles samples by a pure function of the seed and of how many were read, so no loader state can be lost.
 
 Each epoch has a keyed permutation: a Feistel network over the next power of four, repeated until the result is in
 range (Black and Rogaway, https://doi.org/10.1007/3-540-45760-7_9).
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Self
 
 from elaswave.base.splitmix import mix
 
 ROUNDS = 4
-Order = Callable[[int, int], int]
-"""The seed, and the number of samples that were read before -> the index of the next one."""
 
 
 class SampleIds(tuple[int, ...]):
     """The ids of a micro-batch's samples, with the keys for their random draws.
 
-    The run has read `first` samples before, so each epoch has other random draws.
+    The run has read `first` samples before, so each epoch has other random draws. `in_dataset` has the same
+    samples by their indices in the data set, if those are other numbers.
     """
 
     seed: int
     first: int
+    in_dataset: "SampleIds | None" = None
 
     def __new__(cls, ids: Iterable[int], seed: int, first: int) -> Self:
         """Attach the seed of their random draws to a micro-batch's sample ids; `first` samples were read before."""
@@ -33,22 +33,6 @@ class SampleIds(tuple[int, ...]):
     def key(self, position: int) -> int:
         """Return the seed for random draws of the sample at a position in the micro-batch."""
         return mix(mix(self.seed) ^ (self.first + position))
-
-
-def sample_ids(
-    *,
-    seed: int,
-    step: int,
-    micro_batch: int,
-    micro_batch_size: int,
-    train_batch_size: int,
-    num_samples: int,
-    order: Order | None = None,
-) -> tuple[int, ...]:
-    """Return the indices of a micro-batch's samples: by `order`, or else shuffled by `seed` anew for each epoch."""
-    first = (step - 1) * train_batch_size + micro_batch * micro_batch_size
-    positions = range(first, first + micro_batch_size)
-    return tuple([order(seed, n) if order else shuffled_index(seed, n, num_samples) for n in positions])
 
 
 def shuffled_index(seed: int, position: int, num_samples: int) -> int:

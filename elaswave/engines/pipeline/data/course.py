@@ -1,0 +1,172 @@
+"""The course of a training: which samples of which source each step has.
+
+It is a pure function of the config and of the place that the training goes on from, and a step costs the same whatever
+its number. A planned change of the blend begins a `Phase` at the place that the last one has reached. A resume begins
+one at the checkpoint's place, by the same function, so both give the same bits.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from typing import NamedTuple
+
+from elaswave.base.splitmix import mix
+from elaswave.config import Config
+from elaswave.config.ramp import Ramp, ramp_of
+from elaswave.engines.pipeline.data.blend import Shares
+from elaswave.engines.pipeline.data.microbatch import SampleIds, shuffled_index
+from elaswave.state.checkpoint.manifests import Place, SourcePlace
+
+
+class Part(NamedTuple):
+    """A source as one task has it; `SourcePlace` describes the other attributes.
+
+    Attributes:
+        start: the index of its first sample in the data set that has all tasks.
+        weight: None unless the task is a blend.
+        setting: the key that names it in the config; empty for a script's data set.
+    """
+
+    name: str
+    identity: str
+    size: int
+    start: int = 0
+    weight: float | None = None
+    in_order: bool = False
+    setting: str = ""
+
+
+Tasks = Mapping[int, Sequence[Part]]
+"""The parts of each task, by its first step, or by the tokens before it if the config's switches count these."""
+
+
+class _Reader(NamedTuple):
+    """Reads one part in a phase.
+
+    Attributes:
+        number: the index of its source in the place.
+        lead: by how many samples the source is ahead of a training that had this blend from its start.
+        key: selects the order of its samples.
+        first_id: the id of its first sample. Ids key dropout, and count the sources in the order of their first use.
+    """
+
+    part: Part
+    number: int
+    lead: int
+    key: int
+    first_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class Phase:
+    """The steps of one task, from a `place` on that has all its sources."""
+
+    place: Place
+    shares: Shares
+    readers: tuple[_Reader, ...]
+
+    def place_at(self, step: int, samples: int) -> Place:
+        """Return the place after a step of this phase, with which the training has had so many samples."""
+        sources = list(self.place.sources)
+        for reader, count in zip(self.readers, self.shares.counts_at(samples), strict=True):
+            sources[reader.number] = replace(sources[reader.number], count=reader.lead + count)
+        return replace(self.place, step=step, samples=samples, sources=tuple(sources))
+
+
+def _begin_phase(place: Place, parts: Sequence[Part], seed: int) -> Phase:
+    """Let each part go on where its source is; one that the place lacks begins with its first sample."""
+    sources = list(place.sources)
+    numbers = {source.identity: number for number, source in enumerate(sources)}
+    for slot, part in enumerate(parts):
+        if (number := numbers.setdefault(part.identity, len(sources))) == len(sources):
+            sources.append(SourcePlace(identity=part.identity, slot=None if part.weight is None else slot))
+        sources[number] = replace(sources[number], name=part.name, size=part.size, seed=seed)
+    first_ids = list(accumulate((source.size for source in sources), initial=0))
+    shares = Shares([part.weight or 1 for part in parts])
+    readers = []
+    for part, usual_count in zip(parts, shares.counts_at(place.samples), strict=True):
+        number = numbers[part.identity]
+        source = sources[number]
+        key = seed if source.slot is None else mix(seed) ^ source.slot
+        readers.append(_Reader(part, number, source.count - usual_count, key, first_ids[number]))
+    return Phase(replace(place, sources=tuple(sources)), shares, tuple(readers))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Course:
+    """The steps after the `origin`; `plan_course` makes it. `first_steps` has that of each phase."""
+
+    config: Config
+    tasks: Tasks
+    origin: Place
+    ramp: Ramp
+    phases: tuple[Phase, ...]
+    first_steps: tuple[int, ...]
+
+    @property
+    def last_step(self) -> int:
+        return self.config.last_step(self.origin.step, self.origin.samples)
+
+    def micro_batches(self, step: int) -> int:
+        return self.ramp.batch_of(step)[1] // self.config.training.micro_batch_size
+
+    def tokens_after(self, step: int) -> int:
+        """Return the tokens of the training so far. Without `model.sequence_length`, a sample's targets count."""
+        model = self.config.model
+        length = model.sequence_length if "sequence_length" in model.model_fields_set else 0
+        return self.ramp.samples_after(step) * (length or self.origin.targets_per_sample)
+
+    def phase_of(self, step: int) -> Phase:
+        return self.phases[bisect_right(self.first_steps, step, lo=1) - 1]
+
+    def place_after(self, step: int) -> Place:
+        return self.phase_of(step).place_at(step, self.ramp.samples_after(step))
+
+    def ids(self, step: int, micro_batch: int) -> SampleIds:
+        """Return the samples of a micro-batch; any worker gets the same ones, at any time."""
+        first, draws = self._draws(step, micro_batch)
+        ids, indices = [], []
+        for (part, _, _, key, first_id), count in draws:
+            index = count if part.in_order else shuffled_index(key, count, part.size)
+            ids.append(first_id + index)
+            indices.append(part.start + index)
+        samples = SampleIds(ids, self.config.training.seed, first)
+        if indices != ids:
+            samples.in_dataset = SampleIds(indices, samples.seed, first)
+        return samples
+
+    def spans(self, step: int, micro_batches: Iterable[int]) -> list[tuple[int, int, int]]:
+        """Return what some micro-batches read, in ascending order: a source's number, its counts before and after."""
+        starts: dict[tuple[int, int], int] = {}  # by source and end
+        for micro_batch in micro_batches:
+            for reader, count in self._draws(step, micro_batch)[1]:
+                starts[reader.number, count + 1] = starts.pop((reader.number, count), count)
+        return [(number, start, stop) for (number, stop), start in starts.items()]
+
+    def _draws(self, step: int, micro_batch: int) -> tuple[int, list[tuple[_Reader, int]]]:
+        """Return the number of samples before a micro-batch, and for each of its own a reader and that one's count."""
+        phase = self.phase_of(step)
+        size = self.config.training.micro_batch_size
+        first = self.ramp.batch_of(step)[0] + micro_batch * size
+        draws = []
+        for part, count in map(phase.shares.deal, range(first, first + size)):
+            draws.append((phase.readers[part], phase.readers[part].lead + count))
+        return first, draws
+
+
+def plan_course(config: Config, tasks: Tasks, origin: Place) -> Course:
+    """Return the course from a place on, whose sources have the identities that they have in `tasks`."""
+    ramp = ramp_of(config.training, origin.step, origin.samples)
+    counts_tokens = any(switch.tokens for switch in config.data.switches)
+    # Of tasks that would begin together, such as all that lie before the origin, the last one counts.
+    by_first_step = {}
+    for number, (start, parts) in enumerate(tasks.items()):
+        first_step = ramp.step_reaching(config.samples_in(start)) + 1 if number and counts_tokens else start
+        by_first_step[max(first_step, origin.step + 1)] = parts
+    phases = list[Phase]()
+    for first_step, parts in by_first_step.items():
+        place = phases[-1].place_at(first_step - 1, ramp.samples_after(first_step - 1)) if phases else origin
+        phases.append(_begin_phase(place, parts, config.training.seed))
+    first_steps = tuple(by_first_step)
+    return Course(config=config, tasks=tasks, origin=origin, ramp=ramp, phases=tuple(phases), first_steps=first_steps)
