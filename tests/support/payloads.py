@@ -7,7 +7,7 @@ import torch
 
 from elaswave.config import Config, from_mapping, load
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
-from elaswave.engines.pipeline.data.dataset import build_dataset, task_span_of
+from elaswave.engines.pipeline.data.dataset import build_dataset, tasks_in
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.selection import pipeline_of
 from elaswave.job import Job, connect_job
@@ -73,8 +73,8 @@ def learned(config: Config) -> list[list[float]]:
 @torch.no_grad()
 def _right(job: Job, data: Any, step: int) -> float:
     """Share of the samples of the task of a step."""
-    _, first, count = task_span_of(data, step)
-    x, classes = data.inputs_and_targets(torch.stack([data.sample(first + number) for number in range(count)]))
+    (task,) = [parts for start, parts in tasks_in(data).items() if start <= step][-1]
+    x, classes = data.inputs_and_targets(torch.stack([data.sample(task.start + number) for number in range(task.size)]))
     stage = pipeline_of(job).stage
     for number in range(stage.layers.num_layers):
         module = stage.layers.build(number)

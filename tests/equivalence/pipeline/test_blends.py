@@ -1,4 +1,4 @@
-"""Each source of a blend goes on where its checkpoint says, also on a worker that has read no checkpoint."""
+"""A ramp and later blends keep their bits through kills in the steps of the changes, also after a resume."""
 
 from pathlib import Path
 
@@ -6,26 +6,39 @@ import numpy as np
 import pytest
 from support.training import PATIENT, TINY, Starter, digests, fault, history_of
 
+from elaswave.faults.checker import check
 from elaswave.state.checkpoint.manifests import read_manifest
+
+PLAN = """
+[data]
+source = "tokens"
+blend = [{ path = "FOLDER/0.npy", weight = 6 }, { path = "FOLDER/1.npy", weight = 2 }]
+held_out = 3
+[[data.switches]]
+step = 5
+source = "tokens"
+blend = [{ path = "FOLDER/2.npy", weight = 1 }, { path = "FOLDER/0.npy", weight = 1 }]
+"""
+RAMP = ("--training.rampup_batch_size=2,6,30", "--checkpoint.every_steps=2", "--checkpoint.keep=9")
+"""Steps 1 to 5 have one micro-batch, so that workers are idle; steps 6 and 7 have four, then seven and eight follow."""
 
 
 @pytest.mark.slow
-def test_a_replacement_goes_on_from_the_counts_of_another_order(starter: Starter, folder: Path):
+def test_kills_in_the_steps_of_changes_keep_the_bits_of_one_worker(starter: Starter, folder: Path):
     folder.mkdir()
     for number in range(3):
         np.save(folder / f"{number}.npy", np.random.default_rng(number).integers(256, size=4000, dtype=np.uint16))
 
-    def train(name: str, weights: tuple[int, ...], steps: int, *settings: str, **options: object):
-        """Return the digests of a run, and the counts in its last checkpoint."""
-        parts = [f'[[data.blend]]\npath = "{folder}/{n}.npy"\nweight = {weight}\n' for n, weight in enumerate(weights)]
-        config = TINY.format(steps=steps) + '[data]\nsource = "tokens"\n' + "".join(parts)
-        overrides = [*PATIENT, "--checkpoint.every_steps=2", *settings]
-        history = history_of(starter, folder / name, config=config, overrides=overrides, **options)
-        return digests(history), read_manifest(folder / name / f"checkpoints/step-{steps:08d}").samples_read
+    def train(name: str, *settings: str, **options: object) -> dict[int, str]:
+        config = TINY.format(steps=10) + PLAN.replace("FOLDER", str(folder))
+        overrides = [*PATIENT, *RAMP, *settings]
+        return digests(history_of(starter, folder / name, config=config, overrides=overrides, **options))
 
-    assert train("first", (6, 1, 1), 2, workers=1)[1] == (24, 4, 4)
-    resume = f"--checkpoint.resume={folder}/first/checkpoints/step-00000002"
-    alone = train("alone", (1, 1, 2), 6, resume, workers=1)
-    assert alone[1] == (24 + 16, 4 + 16, 4 + 32)
-    kill = fault([0], "backward", 4)
-    assert train("killed", (1, 1, 2), 6, resume, "--elasticity.min_workers=2", workers=2, faults=kill) == alone
+    alone = train("alone", workers=1)
+    kills = fault([0], "vote", 5) + fault([1], "backward", 6) + fault([3], "commit", 7) + fault([2], "gather", 8)
+    resume = f"--checkpoint.resume={folder}/alone/checkpoints/step-00000002"
+    killed = train("killed", resume, "--parallelism.stages=2", "--elasticity.min_workers=4", workers=4, faults=kills)
+    assert killed == {step: digest for step, digest in alone.items() if step > 2}
+    place = read_manifest(folder / "killed/checkpoints/step-00000010").place
+    assert [source.count for source in place.sources] == [6 + 32, 2, 32]
+    assert check(folder / "killed")[0].looked_at == "8 steps, after 1 earlier run"

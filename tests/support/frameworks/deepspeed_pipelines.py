@@ -20,7 +20,7 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset, default_collate
 
-from elaswave.engines.pipeline.data.microbatch import sample_ids
+from support.orders import sample_ids
 
 RANKS, STEPS, SEED, MICRO_BATCH = 2, 5, 1, 2
 VOCABULARY, WIDTH, LENGTH = 16, 4, 8

@@ -7,7 +7,7 @@ from support.payloads import FOLDER
 
 from elaswave.config import load
 from elaswave.continual import mnist
-from elaswave.engines.pipeline.data.dataset import build_dataset, task_span_of
+from elaswave.engines.pipeline.data.dataset import build_dataset, tasks_in
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual_learning import gem_protocol
 
@@ -52,7 +52,7 @@ def test_the_ready_configs_have_the_images_and_settings_of_the_bench(kind):
     config = load(FOLDER / f"{kind}_mnist.toml")
     benchmark = gem_protocol.BENCHMARKS[f"gem, {kind}"]
     data = build_dataset(config)
-    assert [task_span_of(data, 100 * task + 100) for task in range(20)] == [
+    assert [(step, part.start, part.size) for step, (part,) in tasks_in(data).items()] == [
         (100 * t + 1, 1000 * t, 1000) for t in range(20)
     ]
     images, digits = data.inputs_and_targets(torch.stack([data.sample(index) for index in range(19_000, 20_000)]))

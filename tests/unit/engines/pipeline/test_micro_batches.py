@@ -33,7 +33,7 @@ class Uneven(Noisy):
 
 def source(dataset, **training):
     sizes = {"train_batch_size": 8, "micro_batch_size": 4, **training}
-    return MicroBatches(Config.model_validate({"training": sizes}).training, dataset)
+    return MicroBatches(Config.model_validate({"training": sizes}), dataset)
 
 
 @pytest.mark.parametrize("kind", [Noisy, Batched])

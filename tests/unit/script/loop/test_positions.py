@@ -136,3 +136,12 @@ def test_a_script_can_ask_for_the_number_of_steps():
         assert len(steps) == 6
         assert len(job.steps(loader, steps=5)) == 5
         assert len([batch for step in steps for batch in step]) in (20, 21)
+
+
+def test_a_resume_within_an_epoch_may_change_the_batches_per_step_but_not_their_size(tmp_path):
+    data = TensorDataset(torch.arange(16.0).view(16, 1))
+    run(DataLoader(data, 2), f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=2", steps=2)
+    resume = f"--checkpoint.resume={tmp_path}"
+    assert run(DataLoader(data, 2), resume, batches_per_step=2, steps=3)[-1][0].batches == range(2, 4)
+    with pytest.raises(elaswave.ConfigError, match="within an epoch of batches of 2"):
+        run(DataLoader(data, 4), resume, steps=3)

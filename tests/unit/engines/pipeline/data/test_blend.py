@@ -8,11 +8,9 @@ import numpy as np
 import pytest
 from support.models.corpora import config_of, opened
 
-from elaswave.base.grouping import grouped
 from elaswave.config import Config, from_mapping
 from elaswave.engines.pipeline.build import MicroBatches
-from elaswave.engines.pipeline.data.blend import Blend
-from elaswave.engines.pipeline.data.place import DataPlace
+from elaswave.engines.pipeline.data.blend import Shares
 from elaswave.errors import ConfigError
 
 SIZES = (50, 7, 20)
@@ -28,7 +26,8 @@ def parts(tmp_path):
 
 def read(config: Config, steps, seed=7):
     """Return source and sample of all that these steps train."""
-    batches = MicroBatches(config.training.model_copy(update={"seed": seed}), opened(config)[0])
+    training = config.training.model_copy(update={"seed": seed})
+    batches = MicroBatches(config.model_copy(update={"training": training}), opened(config)[0])
     ids = [batches.ids(step, number) for step in steps for number in range(config.micro_batches)]
     return [divmod(int(batches.batch(batch)[0][0, 0]), 1000) for batch in ids]
 
@@ -58,31 +57,11 @@ WEIGHTS = {
 @pytest.mark.parametrize("first", [0, 10**15])
 @pytest.mark.parametrize("weights", WEIGHTS.values(), ids=WEIGHTS)
 def test_every_stretch_has_the_weights_within_a_few_samples(weights, first):
-    blend = Blend([[0]] * len(weights), weights)  # so a sample's index is its source
-    is_read = np.array([[blend.index_at(7, first + n)] for n in range(2000)]) == np.arange(len(weights))
+    blend = Shares(weights)
+    is_read = np.array([[blend.deal(first + n)[0]] for n in range(2000)]) == np.arange(len(weights))
     surplus = np.cumsum(is_read - np.array(weights) / sum(weights), axis=0)
     assert np.ptp(surplus, axis=0).max() < 3.4
     assert np.array_equal(np.subtract(blend.counts_at(first + 2000), blend.counts_at(first)), is_read.sum(0))
-
-
-def test_each_source_goes_on_from_any_count_also_for_a_newcomer_and_after_a_second_resume(parts):
-    switch = {"step": 3, "source": "tokens", "blend": parts(5, 2, 3)}
-    config = config_of("tokens", blend=parts(1, 1), batch=10, switches=[switch])
-
-    def resumed(step, *counts):
-        """Return the place, and by source the samples of steps 6 to 10."""
-        dataset = opened(config)[0]
-        place, batches = DataPlace(dataset, 10), MicroBatches(config.training, dataset)
-        place.go_on_after(step, counts)
-        ids = [batches.ids(later, number) for later in range(6, 11) for number in range(10)]
-        return place, grouped(divmod(int(batches.batch(batch)[0][0, 0]), 1000) for batch in ids)
-
-    place, samples = resumed(4, 1, 19, 0)
-    assert place.samples_read(5) == (6, 21, 3)
-    from_start = grouped(read(config, range(3, 30)))
-    assert samples == {0: from_start[0][6:31], 1: from_start[1][21:31], 2: from_start[2][3:18]}
-    assert resumed(*place.origin())[1] == resumed(5, 6, 21, 3)[1] == samples
-    assert resumed(4, 10, 4, 6)[0].origin() == []
 
 
 def test_no_sample_comes_twice_before_all_of_its_source_have(parts):
@@ -107,7 +86,7 @@ def test_a_later_task_has_a_blend_of_its_own_and_each_source_its_held_out_sample
     assert Counter(source for source, _ in read(config, [29])) == {0: 3, 1: 1}
     assert Counter(source for source, _ in read(config, [30])) == {0: 1, 1: 3}
     assert {index for source, index in read(config, range(1, 40)) if source == 1} == set(range(5))
-    assert [len(samples) for samples in opened(config)[1].values()] == [2, 2, 2, 2]
+    assert [len(samples) for samples in opened(config)[1].values()] == [2, 2]
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from torch.utils.data import TensorDataset
 
 from elaswave.config import Config
 from elaswave.engines.pipeline.build import MicroBatches
-from elaswave.engines.pipeline.data.dataset import TaskSequence, TokenDataset, build_dataset, task_span_of
+from elaswave.engines.pipeline.data.dataset import TaskSequence, TokenDataset, build_dataset, tasks_in
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
 from elaswave.errors import ConfigError
 
@@ -33,9 +33,7 @@ def test_samples_of_all_tasks_are_concatenated():
     assert len(data) == 8
     assert data.sample(4)[0] == 16
     assert data.sample(5)[0] == 1000
-    spans = [data.task_span(step) for step in (1, 6, 7, 99)]
-    assert spans == [(1, 0, 5), (1, 0, 5), (7, 5, 3), (7, 5, 3)]
-    assert task_span_of(tokens(0, 5), 9) == (1, 0, 5)
+    assert {step: (part.start, part.size) for step, (part,) in tasks_in(data).items()} == {1: (0, 5), 7: (5, 3)}
     assert data.identity() != TaskSequence([(1, tokens(0, 5)), (8, tokens(1000, 3))]).identity()
     assert not hasattr(data, "inputs_and_targets")
 
@@ -44,8 +42,8 @@ def test_each_task_begins_with_its_data_from_the_start():
     pytest.importorskip("sklearn")
     switched, alone = config(), config(source="clusters", switches=())
     data = build_dataset(switched)
-    ours, theirs = MicroBatches(switched.training, data), MicroBatches(alone.training, build_dataset(alone))
-    first = MicroBatches(switched.training, build_dataset(config(switches=())))
+    ours, theirs = MicroBatches(switched, data), MicroBatches(alone, build_dataset(alone))
+    first = MicroBatches(switched, build_dataset(config(switches=())))
     assert set(ours.ids(3, 1)) <= set(range(1797))
     assert ours.ids(4, 1) == tuple(1797 + index for index in theirs.ids(1, 1))
     assert ours.ids(9, 0) == tuple(2 * 1797 + index for index in theirs.ids(1, 0))
@@ -86,7 +84,7 @@ def test_clusters_are_for_models_of_their_size_and_need_scikit_learn(monkeypatch
 def test_tasks_may_be_data_sets_of_torch_but_no_streams():
     first, later = (TensorDataset(torch.ones(8, 2) * value, torch.arange(8)) for value in (1, 2))
     data = TaskSequence([(1, as_indexed_dataset(first, 8)), (4, as_indexed_dataset(later, 8))])
-    source = MicroBatches(config().training, data)
+    source = MicroBatches(config(), data)
     assert (source.batch(source.ids(3, 1))[0] == 1).all()
     assert (source.batch(source.ids(4, 0))[0] == 2).all()
     with pytest.raises(ConfigError, match="a stream has no end"):

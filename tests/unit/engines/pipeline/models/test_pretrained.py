@@ -22,7 +22,7 @@ from support.scripts.pretrained_script import (
 
 import elaswave as ew
 from elaswave.cli import export
-from elaswave.engines.pipeline.data.microbatch import sample_ids
+from support.orders import sample_ids
 from elaswave.errors import ConfigError
 from elaswave.train import train as train_by_config
 
