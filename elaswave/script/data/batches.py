@@ -18,6 +18,7 @@ from torch.utils.data._utils import fetch
 
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError, NotElastic
+from elaswave.script.data.batch_size import batch_size_of
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
@@ -154,6 +155,7 @@ class Batches:
         if not is_stream and loader.batch_sampler is None:
             raise NotElastic("loader", "batch_size=None", "a step is divided into batches", "give batch_size")
         self.loader = loader
+        self.batch_size = batch_size_of(loader)  # as the loop has begun
         self._seed = seed
         self._upcoming = upcoming
         self._reordered = reordered

@@ -38,7 +38,7 @@ def position_for_script(loop: LoopCore) -> dict[str, Any]:
 
     The last digits of a step's gradients depend on these scales.
     """
-    return _position(loop) | {"exponents": loop.gradients.exponents}
+    return _position(loop) | {"exponents": loop.gradients.exponents, "batch_size": loop.data.batches.batch_size}
 
 
 def _position(loop: LoopCore) -> dict[str, Any]:

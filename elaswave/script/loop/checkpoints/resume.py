@@ -19,6 +19,7 @@ from elaswave.launch.worker import arrival
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.loop.checked import CheckedLoop
 from elaswave.script.loop.checkpoints.saver import has_kept_models
+from elaswave.script.loop.kind import Driver
 from elaswave.script.variables.capture.records import as_bytes, as_tensor, values_of
 from elaswave.script.variables.changes import format_paths, within
 from elaswave.script.variables.losses import ALL, LACKED, refuse
@@ -142,10 +143,23 @@ def _origin_for(member: Member, has_model: Callable[[Manifest], bool], damage_of
 
 def adopt_marks(loop: CheckedLoop, saved: Mapping[str, Any]) -> None:
     """Adopt the numerics and the attention kernel of a saved state or position, and warn if it was migrated."""
+    _check_batch_size(loop, saved)
     loop.gradients.adopt_marks(saved)
     loop.kernels.adopt_marks(saved)
     if loop.workers.is_first and (warning := migrate.loop_warning(saved, loop.status.kind.world_size)):
         worker_log.warning(warning)
+
+
+def _check_batch_size(loop: CheckedLoop, saved: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a script's own loop goes on within an epoch, which it counts in batches of another size."""
+    size = loop.data.batches.batch_size
+    is_within_epoch = saved.get("place") and saved["place"][1] and saved.get("loop") == loop.status.index
+    if is_within_epoch and saved.get("batch_size", size) != size and loop.status.kind.driver is Driver.JOB_STEPS:
+        why = (
+            f"the checkpoint is within an epoch of batches of {saved['batch_size']}, so samples would be lost and "
+            "repeated; keep that size, and change batches_per_step of job.steps instead"
+        )
+        raise ConfigError("loader.batch_size", size, why)
 
 
 def inherit_script_state(loop: CheckedLoop, checkpoint: Mapping[str, Any]) -> None:

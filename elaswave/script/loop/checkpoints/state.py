@@ -28,6 +28,7 @@ def state_of(loop: Loop) -> dict[str, Any]:
         "loop": loop.workers.loop_index,
         "before": loop.cursor.steps_before,
         "place": loop.cursor.next_batch,
+        "batch_size": loop.data.batches.batch_size,
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
         **migrate.marks(),
         **loop.status.kind.marks(),
