@@ -53,18 +53,17 @@ def _read_on(record: RunRecord, counts: list[int], last_step: float) -> Iterator
 
 
 def _handed_over(start: Event, counts: list[int], later_start: Event) -> Iterator[str]:
-    """Yield the sources that a later run doesn't read on from the `counts` that the run with this `start` has reached."""
+    """Yield the sources that a later run doesn't read on from the `counts` at which the run of `start` was."""
     reached = {
         identity: (order, count) for (_, identity, _, order, _), count in zip(start["sources"], counts, strict=True)
     }
-    later = {identity: rest for _, identity, *rest in later_start["sources"] if identity and identity in reached}
-    names = {identity: name for name, identity, *_ in later_start["sources"]}
-    for identity, (size, later_order, later_count) in later.items():
+    later = {source[1]: source for source in later_start["sources"] if source[1] and source[1] in reached}
+    for name, identity, size, later_order, later_count in later.values():
         order, count = reached[identity]
         if later_count != count:
-            yield f"resumed after step {later_start['step']}: {_difference(names[identity], count, later_count)}"
+            yield f"resumed after step {later_start['step']}: {_difference(name, count, later_count)}"
         elif later_order != order and count % max(size, 1):
-            yield f"resumed after step {later_start['step']}: {names[identity]} is shuffled anew within an epoch"
+            yield f"resumed after step {later_start['step']}: {name} is shuffled anew within an epoch"
 
 
 def _difference(name: str, count: int, start: int) -> str:

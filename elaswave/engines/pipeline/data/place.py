@@ -43,11 +43,11 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
         part = candidates[0]
         is_same = has_data or (keeps_samples and not source.identity)
         if part.setting and source.count and not (is_same or may_differ("contents", os.environ)):
-            cause = "the settings that read it have changed" if of_data and not keeps_samples else "its files have changed"
+            cause = "the settings that read it" if of_data and not keeps_samples else "its files"
             why = (
-                f"has read {source.count:,} samples of {part.name} ({part.setting}), and {cause} since, so samples "
-                "would be lost and repeated. Undo that, or add new data as a source of its own. To go on anyway: "
-                f"{Command.of_this_job().allowing('contents')}"
+                f"has read {source.count:,} samples of {part.name} ({part.setting}), and {cause} have changed since, "
+                "so samples would be lost and repeated. Undo that, or add new data as a source of its own. "
+                f"To go on anyway: {Command.of_this_job().allowing('contents')}"
             )
             raise ConfigError(RESUME_SETTING, str(checkpoint), why)
         sources[number] = replace(source, identity=part.identity)

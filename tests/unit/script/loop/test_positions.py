@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import elaswave
+from elaswave.errors import ConfigError
 
 
 def run(loader, *settings, keep=(), stop=None, **length):
@@ -143,5 +144,5 @@ def test_a_resume_within_an_epoch_may_change_the_batches_per_step_but_not_their_
     run(DataLoader(data, 2), f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=2", steps=2)
     resume = f"--checkpoint.resume={tmp_path}"
     assert run(DataLoader(data, 2), resume, batches_per_step=2, steps=3)[-1][0].batches == range(2, 4)
-    with pytest.raises(elaswave.ConfigError, match="within an epoch of batches of 2"):
+    with pytest.raises(ConfigError, match="within an epoch of batches of 2"):
         run(DataLoader(data, 4), resume, steps=3)
