@@ -76,6 +76,7 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
         layers = build_model(config.model, config.training.seed)
         dataset, held_out = split_data(config, _tell_once)
         model = job.pipeline(layers, dataset)
+        model.name_sources(config.data)
         model.evaluate_on(held_out)
         model.hands_back = False  # the model isn't used after the loop
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))

@@ -112,10 +112,12 @@ class BlendPart(Section):
 
 
 class Switch(Section):
-    """A later task: from `step` on, samples come from another source."""
+    """A later task or blend: from `step` on, or after so many `tokens`, samples come from other sources."""
 
-    step: Annotated[int, Field(ge=2)]
+    step: Annotated[int, Field(ge=2)] | None = None
     """First step of the task."""
+    tokens: Annotated[int, Field(ge=2)] | None = None
+    """Replaces `step`: the task begins with the first step that has so many tokens before it."""
     source: str
     """The task's data source, as in `data.source`; samples must have the same shape."""
     path: str = ""
@@ -123,10 +125,14 @@ class Switch(Section):
     blend: tuple[BlendPart, ...] = ()
     """The task's sources with their weights, as in `data.blend`."""
 
+    @property
+    def start(self) -> int:
+        return self.step or self.tokens or 0
+
     @model_serializer(mode="wrap")
-    def _without_empty_blend(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out an empty blend, so that the task equals one in a checkpoint that is older than blends."""
-        return {key: value for key, value in serialize(self).items() if key != "blend" or value}
+    def _without_unset(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out what is not set, so that the task equals one in a checkpoint that is older than such a key."""
+        return {key: value for key, value in serialize(self).items() if value or key == "path"}
 
     @classmethod
     def _is_choice(cls, key: str, word: str) -> bool:
@@ -159,7 +165,8 @@ class Data(Section):
     document_masking: bool = False
     """Keep the [documents](data.md#documents) in a sample apart, and pack chats; for `transformers`."""
     switches: tuple[Switch, ...] = ()
-    """Later tasks, in order of their first steps; each starts at the beginning of its data."""
+    """[Later blends](steering.md#planned-changes) or tasks, each with `step` or `tokens`, `source`, and `path` or
+    `blend`. A source that was read before goes on where it was."""
     held_out: Count = 0
     """Samples of each source that are not trained, but [evaluated](data.md#held-out-data): before the first step, and
     at the end of each task. With one of the next two settings: evaluate at most so many samples; 0: all."""
@@ -194,9 +201,12 @@ class Data(Section):
             raise ConfigError("data.document_masking", True, f"only {', '.join(TOKEN_SOURCES)} have documents")
         if self.evaluate_every_steps and not (self.held_out or self.held_out_path or self.held_out_split):
             raise ConfigError("data.held_out", 0, "data.evaluate_every_steps needs samples; say how many to hold out")
-        steps = [switch.step for switch in self.switches]
-        if steps != sorted(set(steps)):
-            raise ConfigError("data.switches", steps, "give the first steps of the tasks in ascending order")
+        starts = [switch.start for switch in self.switches]
+        units = {(switch.step is None, switch.tokens is None) for switch in self.switches}
+        if len(units) > 1 or any(lacks_step == lacks_tokens for lacks_step, lacks_tokens in units):
+            raise ConfigError("data.switches", starts, "give all of them a step, or all of them tokens")
+        if starts != sorted(set(starts)):
+            raise ConfigError("data.switches", starts, "give the first steps of the tasks in ascending order")
         return self
 
 
@@ -217,9 +227,9 @@ class Source(NamedTuple):
 
 
 def tasks_of(data: Data) -> dict[int, list[Source]]:
-    """Return the sources of each task, by its first step."""
+    """Return the sources of each task, by its first step, or by the tokens before it."""
     tasks = {1: _sources_of("data", data)}
-    return tasks | {task.step: _sources_of(f"data.switches.{n}", task) for n, task in enumerate(data.switches)}
+    return tasks | {task.start: _sources_of(f"data.switches.{n}", task) for n, task in enumerate(data.switches)}
 
 
 def _sources_of(section: str, task: Data | Switch) -> list[Source]:
@@ -270,8 +280,13 @@ class Training(Section):
 
     steps: PositiveInt = 100
     """Optimizer steps of the whole run."""
+    train_tokens: Count = 0
+    """The run's [length in tokens](steering.md#planned-changes); `steps`, if given, only ends it earlier. 0: none."""
     train_batch_size: PositiveInt = 16
     """The global batch size; it stays the same when workers join or leave."""
+    rampup_batch_size: tuple[PositiveInt, ...] = ()
+    """`[start, increment, samples]`, as in Megatron: a pipeline's batch grows from `start` to `train_batch_size`
+    within so many samples."""
     micro_batch_size: PositiveInt = 2
     """Samples per micro-batch, the unit of work that is distributed."""
     device: Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]*$")] = "auto"
@@ -307,6 +322,9 @@ class Training(Section):
         if self.train_batch_size % self.micro_batch_size:
             remedy = f"must be a multiple of training.micro_batch_size = {self.micro_batch_size}"
             raise ConfigError("training.train_batch_size", self.train_batch_size, remedy)
+        if (ramp := self.rampup_batch_size) and (len(ramp) != 3 or ramp[0] > self.train_batch_size):
+            remedy = f"give [start, increment, samples], and start with at most {self.train_batch_size} samples"
+            raise ConfigError("training.rampup_batch_size", list(ramp), remedy)
         return self
 
 
@@ -315,6 +333,7 @@ OPTIMIZERS = ("adamw", "classp", "ewc", "fields", "sgd")
 
 class Rates(StrEnum):  # after the warm-up
     COSINE = "cosine"
+    LINEAR = "linear"
     CONSTANT = "constant"
 
 
@@ -337,8 +356,8 @@ class ParameterGroup(Section):
 class Optimizer(Section):
     """The optimizer and its learning-rate schedule.
 
-    Of a script's own optimizer, only `warmup_steps`, `schedule`, `min_lr` and `scheduler` change the learning rates,
-    and only if they are set; see docs/pipeline.md#learning-rates.
+    Of a script's own optimizer, only the warm-up, `schedule`, `decay_ratio`, `min_lr` and `scheduler` change the
+    learning rates, and only if they are set; see docs/pipeline.md#learning-rates.
     """
 
     name: str = "adamw"
@@ -347,7 +366,9 @@ class Optimizer(Section):
     options: dict[str, Option] = Field(default_factory=dict)
     """Further arguments of the optimizer, by their names in its class."""
     schedule: Rates = Rates.COSINE
-    """Learning-rate schedule: `cosine` or `constant`."""
+    """Learning-rate schedule: `cosine`, `linear` or `constant`."""
+    decay_ratio: Annotated[float, Field(gt=0, le=1)] = 1.0
+    """Share of the run, at its end, in which the rate decays, as in torchtitan; it stays at `lr` until then."""
     scheduler: str = ""
     """Replaces `schedule`: `module:Class` of a scheduler of torch or DeepSpeed; it starts at `lr`."""
     scheduler_options: dict[str, Option] = Field(default_factory=dict)
@@ -355,9 +376,11 @@ class Optimizer(Section):
     lr: Annotated[float, Field(gt=0)] = 3e-3
     """Peak learning rate."""
     min_lr: Annotated[float, Field(ge=0)] = 3e-4
-    """Learning rate at the end of the cosine; if `lr` is below 3e-4, the default is a tenth of it."""
+    """Learning rate at the end of the decay; if `lr` is below 3e-4, the default is a tenth of it."""
     warmup_steps: Count = 5
     """Steps of linear warm-up; the default is at most `training.steps`."""
+    warmup_tokens: Count = 0
+    """Replaces `warmup_steps` in a run of `training.train_tokens`, whose schedule follows the tokens."""
     beta1: Share = 0.9
     """`adamw`: decay of the first moment."""
     beta2: Share = 0.95
@@ -378,9 +401,9 @@ class Optimizer(Section):
 
     @model_validator(mode="after")
     def _check_rates(self) -> Self:
-        """Keep the cosine's `min_lr` at most `lr`: lower its default, or raise ConfigError if the user has set it."""
-        if self.schedule is Rates.COSINE and "min_lr" not in self.model_fields_set and self.min_lr > self.lr:
+        """Keep a decay's `min_lr` at most `lr`: lower its default, or raise ConfigError if the user has set it."""
+        if self.schedule is not Rates.CONSTANT and "min_lr" not in self.model_fields_set and self.min_lr > self.lr:
             self.__dict__["min_lr"] = self.lr / 10  # remains a default: not added to the fields that were set
-        if self.schedule is Rates.COSINE and self.min_lr > self.lr:
+        if self.schedule is not Rates.CONSTANT and self.min_lr > self.lr:
             raise ConfigError("optimizer.min_lr", self.min_lr, f"must not exceed optimizer.lr = {self.lr}")
         return self

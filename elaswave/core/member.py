@@ -175,6 +175,12 @@ class Member(MemberCore):
         """Keep an error that can't be raised where it has occurred, for the end of the `with` block."""
         self.error_at_loop_exit = error
 
+    def set_length(self, steps: int) -> None:
+        """Set the last step of a training whose length is given in tokens."""
+        training = self.config.training.model_copy(update={"steps": steps})
+        self.set_config(self.config.model_copy(update={"training": training}))
+        self.last_step = steps
+
     def end_at_this_step(self) -> None:
         """Make the last committed step the last one of the training."""
         self.last_step = self._step

@@ -6,12 +6,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from enum import StrEnum
-from itertools import accumulate, dropwhile, groupby, pairwise
+from itertools import accumulate, chain, dropwhile, groupby, pairwise
 from pathlib import Path
 
 from elaswave.base.clock import SYSTEM
 from elaswave.faults.resource_leaks import find_leaks
 from elaswave.faults.run_record import Event, RunRecord, read_record
+from elaswave.faults.sample_ledger import audit_samples
 from elaswave.run.events import Kind, StepPart
 
 TOLERANCE_S = 10.0  # tolerance on top of every deadline, as a busy machine may notice late that it has passed
@@ -23,7 +24,7 @@ ENTERED = (Kind.JOINED, Kind.RECOVERY, Kind.STEP_COMMITTED)  # events of a worke
 
 
 class Rule(StrEnum):
-    LEDGER = "ledger"  # every micro-batch of every step counts exactly once, and no commit is lost
+    LEDGER = "ledger"  # every micro-batch of every step counts exactly once, and no commit or sample is lost
     DIGESTS = "digests"  # all workers have the same bits, and those of the run without faults
     SURVIVORS = "survivors"  # a survivor keeps its rank, process and memory
     VIEWS = "views"  # views follow one another, and all go on in one line of them
@@ -59,8 +60,10 @@ def _verdicts(record: RunRecord, reference: Mapping[int, str] | None, over: bool
     steps = _count(record.all_commits, "step")
     workers = _count(record.workers, "worker process", "worker processes")
     primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "coordinator")
+    num_earlier, sample_violations = audit_samples(record)
+    earlier = f", after {_count(range(num_earlier), 'earlier run')}" if steps and num_earlier else ""
     results = {
-        Rule.LEDGER: (steps, _accounting_violations(record)),
+        Rule.LEDGER: (steps + earlier, chain(_accounting_violations(record), sample_violations)),
         Rule.DIGESTS: (
             steps + (" and a reference" if steps and reference is not None else ""),
             _digest_violations(record, reference),
@@ -114,10 +117,8 @@ def _accounting_violations(record: RunRecord) -> Iterator[str]:
     for step, commits in groupby(record.commits, lambda commit: commit["step"]):
         # A ballot is a worker's record of what it has contributed to a step; its "gradients" are rows of (micro-batch,
         # start layer, stop layer).
-        ballots = [ballot for ballot in record.ballots.get(step, ()) if ballot["worker_id"] in record.workers]
         for epoch in sorted({commit["voted"] for commit in commits}):
-            # A worker's last one counts: an earlier one may be corrupted.
-            counted = [*{ballot["worker_id"]: ballot for ballot in ballots if ballot["epoch"] == epoch}.values()]
+            counted = record.counted_ballots(step, epoch)
             expected = next((ballot["of"] for ballot in counted if "of" in ballot), size)  # the step's micro-batches
             for text in _miscounted(counted, expected, record.num_layers):
                 yield f"step {step}, voted in epoch {epoch}: {text}"

@@ -26,6 +26,7 @@ Layer = Annotated[int, Field(ge=0, le=1 << 14)]  # bounded, as the checker goes 
 GradientPart = Annotated[
     tuple[Number, Layer, Layer], Strict(False)
 ]  # a micro-batch, and a range of layers; JSON has no tuples
+SampleSpan = Annotated[tuple[Number, Number, Number], Strict(False)]
 Seconds = Annotated[float, Field(allow_inf_nan=False)]
 
 
@@ -76,7 +77,15 @@ def _event_model(
 
 _KINDS = dict(
     (
-        _event_model(Kind.BALLOT, _WorkerEventModel, "step", "losses", gradients=(list[GradientPart], ...)),
+        _event_model(
+            Kind.BALLOT,
+            _WorkerEventModel,
+            "step",
+            "losses",
+            gradients=(list[GradientPart], ...),
+            samples=(list[SampleSpan], []),
+        ),
+        _event_model(Kind.PLACE, EventModel, "step", "sources", "checkpoint", "run"),
         _event_model(Kind.ERROR, EventModel, "message"),
         _event_model(Kind.FAULT, EventModel, "what", "target_pid", ahead_s=(Seconds, 0.0)),
         _event_model(Kind.JOINED, _WorkerEventModel, "started_ticks", "listeners", "memory"),
@@ -197,6 +206,11 @@ class RunRecord:
         """Return a step's commits in order of time, without those that going back to a checkpoint has discarded."""
         commits = sorted(self.all_commits.get(step, ()), key=lambda event: event["t"])
         return [commit for commit in commits if step <= self._last_kept_step(commit["epoch"])]
+
+    def counted_ballots(self, step: int, epoch: int) -> list[Event]:
+        """Return each worker's last ballot for a step in a view; an earlier one may be corrupted."""
+        ballots = (ballot for ballot in self.ballots.get(step, ()) if ballot["epoch"] == epoch)
+        return [*{ballot["worker_id"]: ballot for ballot in ballots if ballot["worker_id"] in self.workers}.values()]
 
     def trusted_commits_of(self, step: int) -> list[Event]:
         """Return `commits_of` a step, without those of workers that were excluded for its wrong weights."""

@@ -104,7 +104,7 @@ class RateMeter:
         """The name of what the rate counts: "steps", "tokens", or "samples" if each sample has only one target."""
         if not (self._newest and self._newest.tokens):
             return "steps"
-        return "samples" if self._most_tokens == self.samples_per_step else "tokens"
+        return "samples" if self._most_tokens <= self.samples_per_step else "tokens"
 
     def rate_text(self) -> str:
         """Return the rate with its unit as text; empty if it isn't known."""

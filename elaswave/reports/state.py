@@ -514,6 +514,9 @@ class RunState:
             return None
         return message, Tone.GOOD if what == "back" else Tone.BAD
 
+    def _on_place(self, event: RawEvent) -> tuple[str, Tone] | None:
+        return (str(event["message"]), Tone.CALM) if event["message"] else None
+
     def _on_scales(self, event: RawEvent) -> tuple[str, Tone]:
         """Return the message of an event about the fixed-point scales of the gradient sums."""
         return f"step {event.get('step')}: {event['message']}", Tone.CALM

@@ -214,6 +214,8 @@ class Ballot(Event):
     """Micro-batches whose loss the worker has computed."""
     gradients: Sequence[tuple[int, int, int]]
     """The gradients that it has computed, each as micro-batch, first layer, and last layer plus one."""
+    samples: Sequence[tuple[int, int, int]] | None = None
+    """A pipeline's samples of these losses: a source's index in `place`, and its counts before and after them."""
     of: int | None = None
     """Number of micro-batches of the step, if there are fewer than usual."""
 
@@ -236,6 +238,10 @@ class Commit(ByWorker):
     """Digest of the state, the same on all workers."""
     tokens: int = 0
     """Number of targets in the whole step's loss."""
+    samples: int | None = None
+    """Samples of a pipeline's training so far, with those before a resume."""
+    total_tokens: int | None = None
+    """Tokens of these samples."""
     micro_batches: Sequence[int]
     """Micro-batches whose loss this worker has computed."""
     of: int | None = None
@@ -661,6 +667,21 @@ class Resumed(Event):
 
     step: int
     path: str
+
+
+@event(Kind.PLACE)
+class Placed(Event):
+    """A pipeline begins at a place in its data; written by one worker."""
+
+    step: int
+    """The step before its first."""
+    sources: Sequence[tuple[str, str, int, str, int]]
+    """Each source's name, digest, size and key of its order, and the samples that were read of it."""
+    checkpoint: str
+    """The checkpoint that has this place, and in the next field the run that wrote it; empty in a new training."""
+    run: str
+    message: str
+    severity: Severity | None
 
 
 UNSAVED = "unsaved"

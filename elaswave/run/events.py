@@ -84,6 +84,7 @@ class Kind(StrEnum):
     METRICS = "metrics"
     HELD_OUT = "held_out"
     CHECKPOINT = "checkpoint"
+    PLACE = "place"
     RESUMED = "resumed"
     SERVER = "server"
     ERROR = "error"

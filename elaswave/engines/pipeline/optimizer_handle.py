@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import torch
@@ -11,9 +11,11 @@ from elaswave.base.log import log
 from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import finish_step
 from elaswave.engines.pipeline.build import (
+    STEPS_KEPT,
     ConfiguredOptimizer,
     Schedule,
     ScheduledOptions,
+    WarmupCosine,
     check_squares,
     configured_groups,
     is_scheduler,
@@ -141,8 +143,12 @@ class OptimizerHandle:
             options = options_of(tiny_optimizer(make, groups), state_schema.group_scalars)
             return lambda step: options
         excluded = set(state_schema.group_scalars) - {"lr"}
-        steps = self._engine.member.config.training.steps
-        return ScheduledOptions(partial(tiny_optimizer, make, groups), schedule, steps, excluded).at
+        training = self._engine.member.config.training
+        scheduled = ScheduledOptions(partial(tiny_optimizer, make, groups), schedule, training.steps, excluded)
+        if not (training.train_tokens and getattr(schedule, "func", None) is WarmupCosine):
+            return scheduled.at
+        at_tokens = lru_cache(STEPS_KEPT)(scheduled.at)
+        return lambda step: at_tokens(max(1, min(self.model.batches.course.tokens_after(step), training.train_tokens)))
 
     @property
     def schema(self) -> Schema:

@@ -169,6 +169,7 @@ class OriginChooser:
             if not load_buffers(layers, self._member.world(), folder):
                 align_buffers(layers, self._member.world(), reports.buffer_reports)
         else:
+            loader.begin(self._optimizer.model.batches.course)
             choose_denormals(self._member, Denormals.AUTO)
             align_buffers(layers, self._member.world(), reports.buffer_reports)
             align_weights(layers, self._member.world(), reports.buffer_reports)

@@ -6,7 +6,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from elaswave.engines.pipeline.data.place import DataPlace
+from elaswave.engines.pipeline.build import MicroBatches
+from elaswave.engines.pipeline.data.course import Course
 from elaswave.engines.pipeline.execution.gradient_stand_ins import GradientStandIns
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.state.zero.schema import UpdateRule
@@ -16,9 +17,11 @@ class RegisteredModel(Protocol):
     """The part of a `ModelHandle` that is called from below."""
 
     stage: Stage
-    place: DataPlace
+    batches: MicroBatches
     description: Mapping[str, Any]
     stand_ins: GradientStandIns
+
+    def follow(self, course: Course) -> None: ...
 
     def forward_backward(self, micro_batches: Sequence[int]) -> float: ...
 

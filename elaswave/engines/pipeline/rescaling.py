@@ -25,16 +25,16 @@ def first_scales(config: Config) -> scales.Scales:
     return scales.FIRST_COMPACT if config.training.numerics is Numerics.COMPACT else scales.FIRST
 
 
-def _addends(config: Config) -> int:
+def _addends(config: Config, micro_batches: int) -> int:
     """Return how many gradients a step adds for a weight; each position that shares a micro-batch adds a part."""
-    return config.micro_batches * config.parallelism.degrees.ranks_per_micro_batch
+    return micro_batches * config.parallelism.degrees.ranks_per_micro_batch
 
 
 def adopt_scales(member: Member, scalars: Scalars) -> scales.Scales:
     """Return the scales of a restored state; the first ones if it has none for sums of this width."""
     first = first_scales(member.config)
     restored = scales.Scales.from_scalars(scalars)
-    warning = first.is_compact and scales.coarse_sums_warning(_addends(member.config))
+    warning = first.is_compact and scales.coarse_sums_warning(_addends(member.config, member.config.micro_batches))
     if warning and member.index == 0 and not member.has_committed_step:
         tell_warning(member.recorder, warning)
     return first if scalars.get(FRESH) or restored.is_compact != first.is_compact else restored
@@ -53,7 +53,7 @@ class Rescaler:
         config = self._member.config
         if config.training.numerics is Numerics.FAST:
             return ()
-        bound = self._open_step.scales.bound(_addends(config))
+        bound = self._open_step.scales.bound(_addends(config, self._stage.loss.micro_batches_per_step))
         encode = scales.encode_shifts if self._open_step.scales.is_compact else scales.encode
         return encode(self._stage.gradients.largest_magnitudes, self._exponents(), bound, self._num_parameters())
 
@@ -87,7 +87,7 @@ class Rescaler:
         # A "top" is the exponent of the power of two just above a parameter's largest gradient.
         own_top_exponents = [scales.top_of(largest.get(index, 0.0)) for index in range(self._num_parameters())]
         top_exponents = [max(column) for column in zip(*gather_rows(member.world(), own_top_exponents), strict=True)]
-        bound = open_step.scales.bound(_addends(member.config))
+        bound = open_step.scales.bound(_addends(member.config, self._stage.loss.micro_batches_per_step))
         new_scales = open_step.scales.changed(top_exponents, bound, squared=self._sums_squares())
         is_expected = new_scales.is_compact and not self._exponents()  # compact sums take their first scales this way
         if member.world().rank == 0 and not is_expected:

@@ -34,7 +34,7 @@ def _damage_of(folder: Path) -> str:
     file = MANIFEST_FILE  # always the file that is being checked, for the messages below
     try:
         manifest = json.loads((folder / file).read_text())
-        if manifest["format"] != FORMAT:
+        if manifest["format"] not in range(1, FORMAT + 1):
             return ""  # a newer release has written it; loading reports that
         is_sharded = manifest["num_parts"] > 0
         is_from_training_loop = manifest["config"].get("model", {}).get("name") == LOOP_MODEL_NAME

@@ -1,12 +1,12 @@
 """The manifest that describes a checkpoint: its fields, how it is read, and whether it fits a run."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from pydantic import TypeAdapter
+from pydantic import NonNegativeInt, TypeAdapter
 
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
@@ -14,7 +14,7 @@ from elaswave.state import slices
 from elaswave.state.checkpoint import migrate
 
 MANIFEST_FILE = "elaswave.json"
-FORMAT = 1
+FORMAT = 2
 MANIFEST_BYTES_MAX = 64 << 20
 
 RESUME_SETTING = "checkpoint.resume"
@@ -28,6 +28,40 @@ WITHOUT_EFFECT = tuple(("data", key) for key in ("evaluate_every_steps", "held_o
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SourcePlace:
+    """How far a training has read one source.
+
+    Attributes:
+        identity, size: a digest of its samples, and their number; a migrated place may lack both.
+        seed, slot: select its order: `training.seed`, and its position in the blend that first had it, if any.
+        count: the samples that were read, in all epochs.
+    """
+
+    name: str = ""
+    identity: str = ""
+    size: NonNegativeInt = 0
+    seed: int = 0
+    slot: int | None = None
+    count: NonNegativeInt = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Place:
+    """Where a pipeline's training is in its data after a step.
+
+    Attributes:
+        samples: of all steps so far.
+        sources: all that it has ever had, in the order of their first use.
+        targets_per_sample: the nominal number that its losses are divided by, which decides last digits; 0 if unknown.
+    """
+
+    step: NonNegativeInt = 0
+    samples: NonNegativeInt = 0
+    sources: tuple[SourcePlace, ...] = ()
+    targets_per_sample: NonNegativeInt = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
     """Description of a whole state: a JSON file beside the tensors. A folder with this file is complete.
 
@@ -36,7 +70,7 @@ class Manifest:
         num_parts: number of files with tensors, one per worker at that time.
         scalars: state of the optimizer that is not per element; for a loop, the seed that its data depend on.
         corpus: identity of the data.
-        samples_read: of each source of the blend that the step has trained on; empty for other data.
+        place: where a pipeline is in its data; a loop has that in its state.
         corpus_files: names that identify the data, too; only `migrate` sets them.
         versions: the versions of software that changes bits, such as torch.
         run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.
@@ -65,7 +99,7 @@ class Manifest:
     attempt: str = ""
     attention: str = ""
     is_milestone: bool = False
-    samples_read: tuple[int, ...] = ()
+    place: Place = Place()
     rules: int = migrate.REVISION
 
     @property
@@ -116,7 +150,7 @@ def read_manifest(folder: Path) -> Manifest:
         values = json.loads(path.read_text())
         if not isinstance(values, dict):
             raise ValueError("it is not a JSON object")
-        if (number := values.pop("format", None)) != FORMAT:
+        if (number := values.pop("format", None)) not in range(1, FORMAT + 1):
             newer = isinstance(number, int) and number > FORMAT
             raise ValueError(f"its format is {number}, not {FORMAT}" + newer * "; a newer release of elaswave reads it")
         manifest = _MANIFEST_VALIDATOR.validate_python(migrate.manifest(values))
@@ -135,6 +169,7 @@ def read_manifest(folder: Path) -> Manifest:
 def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[str, ...]:
     """Check that a checkpoint fits a run; returns changed settings that decide the bits, one text each."""
     present: Mapping[str, Any] = config.model_dump(mode="json")
+    steps = present["training"]["steps"] = config.last_step(manifest.step, manifest.place.samples)
     stored = settings_in(manifest.config)
     for section, key in MUST_MATCH:
         for name in [key] if key else sorted(present[section]):
@@ -156,15 +191,18 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
         if name.startswith("model."):
             why = f"was written with {name} = {value!r}, which this release does not know; use the one that wrote it"
             raise ConfigError(RESUME_SETTING, str(folder), why)
-    if manifest.step > config.training.steps and config.model.name != LOOP_MODEL_NAME:  # a script may have more loops
-        raise ConfigError(
-            RESUME_SETTING, str(folder), f"is of step {manifest.step}, beyond training.steps = {config.training.steps}"
-        )
-    changed = [
+    if manifest.step > steps and config.model.name != LOOP_MODEL_NAME:  # a script may have more loops
+        raise ConfigError(RESUME_SETTING, str(folder), f"is of step {manifest.step}, beyond training.steps = {steps}")
+    changed = changes_in(stored, present, REPORTED)
+    return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))
+
+
+def changes_in(stored: Mapping[str, Any], present: Mapping[str, Any], sections: Sequence[str]) -> list[str]:
+    """Return a text for each setting of some sections in which a run differs from the one that it resumes."""
+    return [
         f"{section}.{name} = {after!r}, was {stored[section][name]!r}"
-        for section in REPORTED
+        for section in sections
         for name, after in present[section].items()
         if stored[section][name] != after and (section, name, after) not in INHERITING_VALUES
         if (section, name) not in WITHOUT_EFFECT
     ]
-    return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))

@@ -16,14 +16,14 @@ import pickle
 import re
 import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fractions import Fraction
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from elaswave.config import FILE_SOURCES, elasticity, layers, schema, training
+from elaswave.config import FILE_SOURCES, LOOP_MODEL_NAME, elasticity, layers, schema, settings_in, training
 
 REVISION_KEY = "rules"  # in a manifest, a loop's state, and a position
 REVISION = 18
@@ -81,21 +81,39 @@ def names_of_files(data: Mapping[str, Any]) -> tuple[str, ...]:
     return data["source"], *(Path(part["path"]).name for part in (data, *data.get("blend", ())))
 
 
-def _count_samples_of_blend(values: Stored) -> None:
-    """Count what the old order of a blend has read: each source took its share of what the earlier ones had left."""
-    data = values["config"].get("data", {})
-    tasks = [data | {"step": 1}, *data.get("switches", ())]
-    task = next((task for task in reversed(tasks) if task["step"] <= values["step"]), {})
-    if "samples_read" in values or not task.get("blend"):
+def _add_place(values: Stored) -> None:
+    """Give a pipeline's manifest of format 1 its place, in which every task has read each of its sources anew.
+
+    Only a run with one source has stored the identity of that source.
+    """
+    config = settings_in(values["config"])
+    if "place" in values or config["model"]["name"] == LOOP_MODEL_NAME:
         return
-    positions = (values["step"] - task["step"] + 1) * values["config"]["training"]["train_batch_size"]
-    weights = [Fraction(str(float(part["weight"]))) for part in task["blend"]]
-    rests = list(accumulate(reversed(weights)))[::-1]
-    values["samples_read"] = []
-    for weight, rest in zip(weights, rests, strict=True):
+    size, seed = config["training"]["train_batch_size"], config["training"]["seed"]
+    tasks = [config["data"] | {"step": 1}, *config["data"]["switches"]]
+    begun = [task for task in tasks if task["step"] <= values["step"]]
+    sources = []
+    for task, later in pairwise([*begun, {"step": values["step"] + 1}]):
+        parts = task.get("blend") or [task]
+        counts = _counts_in_blend([part.get("weight", 1) for part in parts], (later["step"] - task["step"]) * size)
+        if task is begun[-1]:
+            counts = values.get("samples_read") or counts
+        for slot, (part, count) in enumerate(zip(parts, counts, strict=False)):
+            name = part.get("path") or part.get("source") or task["source"]
+            sources.append({"name": name, "seed": seed, "slot": slot if task.get("blend") else None, "count": count})
+    if sources and len(tasks) == 1 and not tasks[0].get("blend"):
+        sources[0]["identity"] = re.sub(r"-ends-\d+$", "", values["corpus"])
+    values["place"] = {"step": values["step"], "samples": values["step"] * size, "sources": sources}
+
+
+def _counts_in_blend(weights: Sequence[float], positions: int) -> Iterator[int]:
+    """Count what the old order of a blend has read: each source took its share of what the earlier ones had left."""
+    exact = [Fraction(str(float(weight))) for weight in weights]
+    for weight, rest in zip(exact, list(accumulate(reversed(exact)))[::-1], strict=True):
         share, whole = (weight / rest).as_integer_ratio()
-        values["samples_read"].append((positions * share + whole // 2) // whole)
-        positions -= values["samples_read"][-1]
+        count = (positions * share + whole // 2) // whole
+        positions -= count
+        yield count
 
 
 def _update_settings(values: Stored) -> None:
@@ -112,7 +130,7 @@ FORMER_DEFAULTS = {"training": {"denormals": "keep"}}
 MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (
     _add_revision,
     _name_corrected_files,
-    _count_samples_of_blend,
+    _add_place,
     _update_settings,
 )
 

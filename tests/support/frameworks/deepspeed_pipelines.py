@@ -15,12 +15,11 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+from support.orders import sample_ids
 from torch import nn
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset, default_collate
-
-from support.orders import sample_ids
 
 RANKS, STEPS, SEED, MICRO_BATCH = 2, 5, 1, 2
 VOCABULARY, WIDTH, LENGTH = 16, 4, 8

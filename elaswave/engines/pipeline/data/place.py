@@ -52,7 +52,9 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
             raise ConfigError(RESUME_SETTING, str(checkpoint), why)
         sources[number] = replace(source, identity=part.identity)
     targets = place.targets_per_sample or course.origin.targets_per_sample
-    resumed = plan_course(course.config, course.tasks, replace(place, sources=tuple(sources), targets_per_sample=targets))
+    resumed = plan_course(
+        course.config, course.tasks, replace(place, sources=tuple(sources), targets_per_sample=targets)
+    )
     for before, after in zip(sources, resumed.phases[-1].place.sources, strict=False):
         if before.seed != after.seed and before.count % after.size:
             why = f"would shuffle {after.name} anew within an epoch, and so repeat samples; resume with {before.seed}"

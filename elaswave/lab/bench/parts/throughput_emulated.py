@@ -18,7 +18,7 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.config import Config, Schedule, Transport
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline.build import build_stage
+from elaswave.engines.pipeline.build import MicroBatches, build_stage
 from elaswave.engines.pipeline.engine import operations_of
 from elaswave.engines.pipeline.execution.executor import Executor, Operation
 from elaswave.engines.pipeline.execution.stage import Stage
@@ -111,7 +111,7 @@ def emulate(
 
 
 def _stage(grid: Grid, config: Config) -> Stage:
-    return build_stage(config, Blocks(grid.layers, WIDTH, 0.0), Vectors(SEQUENCE, WIDTH))
+    return build_stage(config, Blocks(grid.layers, WIDTH, 0.0), MicroBatches(config, Vectors(SEQUENCE, WIDTH)))
 
 
 def _run_plan(

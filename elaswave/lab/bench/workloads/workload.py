@@ -74,7 +74,7 @@ class Workload:
         torch.set_num_threads(config.training.threads)
         self.config = config
         self._device = device
-        self._source = MicroBatches(config.training, build_dataset(config))
+        self._source = MicroBatches(config, build_dataset(config))
         self._streams = Streams(config.training.seed)
         self.layers = layers_of(config)
         if builds_model:

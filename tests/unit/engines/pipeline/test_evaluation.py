@@ -84,7 +84,7 @@ def test_each_sample_is_either_trained_or_held_out():
 def test_each_task_has_a_set_and_ends_with_an_evaluation():
     config = load(None, ["--data.held_out=3", '--data.switches=[{step = 31, source = "stdlib"}]'])
     assert [*split_data(config)[1]] == ["task 1 (stdlib)", "task 2 (stdlib)"]
-    assert [step for step in range(101) if is_due(config, step)] == [0, 30, 100]
+    assert [step for step in range(101) if is_due(config, (1, 31), step)] == [0, 30, 100]
 
 
 def test_ignored_targets_are_neither_right_nor_wrong():

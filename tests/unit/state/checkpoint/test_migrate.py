@@ -116,7 +116,10 @@ def test_the_snapshot_mode_of_a_pickled_config_opens():
     assert pickle.loads(b"celaswave.config.layers\nSnapshotMode\n(Vstate\ntR.") == "state"
 
 
-@pytest.mark.parametrize(("step", "counts"), [(2, (4, 2)), (3, (0, 0, 0, 0, 3)), (6, (1, 1, 1, 1, 8)), (9, ())])
+@pytest.mark.parametrize(
+    ("step", "counts"),
+    [(2, [4, 2]), (3, [4, 2, 0, 0, 0, 0, 3]), (6, [4, 2, 1, 1, 1, 1, 8]), (9, [4, 2, 2, 2, 2, 2, 10, 3])],
+)
 def test_a_blend_gets_the_counts_that_the_order_of_its_release_has_read(tmp_path, step, counts):
     """Today's order has read (1, 0, 0, 0, 2) of the second task after 3 samples, and (2, 1, 1, 1, 7) after 12."""
     first, second = ([{"weight": weight} for weight in weights] for weights in ((0.7, 0.3), (1, 1, 1, 1, 6)))
@@ -125,4 +128,5 @@ def test_a_blend_gets_the_counts_that_the_order_of_its_release_has_read(tmp_path
     values["config"]["data"] |= {"blend": first, "switches": switches}
     values["config"]["training"]["train_batch_size"] = 3
     (tmp_path / MANIFEST_FILE).write_text(json.dumps(values))
-    assert read_manifest(tmp_path).samples_read == counts
+    place = read_manifest(tmp_path).place
+    assert ([source.count for source in place.sources], place.samples) == (counts, 3 * step)

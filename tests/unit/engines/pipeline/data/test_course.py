@@ -30,7 +30,9 @@ def course_of(config: Config, blends: dict[int, Weights]) -> Course:
     """Return the course of a new training with these blends, by their first steps."""
     starts = count(0, 100)
     tasks = {
-        step: [Part(name, name, SIZES[name], next(starts), weight, setting="data.path") for name, weight in blend.items()]
+        step: [
+            Part(name, name, SIZES[name], next(starts), weight, setting="data.path") for name, weight in blend.items()
+        ]
         for step, blend in blends.items()
     }
     return plan_course(config, tasks, Place())

@@ -2,10 +2,10 @@
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.orders import sample_ids
 
 from elaswave.base.splitmix import mix
 from elaswave.engines.pipeline.data.microbatch import SampleIds, permute
-from support.orders import sample_ids
 
 
 def ids(step, micro_batch, *, size, batch, samples, seed=1):

@@ -8,6 +8,7 @@ import torch
 from safetensors.torch import load_file
 from support.huggingface import ROWS, save_config
 from support.lazy import Lazy, needs
+from support.orders import sample_ids
 from support.scripts.pretrained_script import (
     BIAS,
     BIAS_RATE,
@@ -22,7 +23,6 @@ from support.scripts.pretrained_script import (
 
 import elaswave as ew
 from elaswave.cli import export
-from support.orders import sample_ids
 from elaswave.errors import ConfigError
 from elaswave.train import train as train_by_config
 
