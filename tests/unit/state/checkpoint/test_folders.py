@@ -327,10 +327,10 @@ def test_the_name_of_a_run_leads_to_a_hint_at_its_folder(tmp_path: Path, monkeyp
     ("text", "words"),
     [
         ("[]", "(it is not a JSON object)"),
-        ("{}", "(its format is None, not 1)"),
+        ("{}", "(its format is None, not 2)"),
         ('{"format": 0}', "(its format is 0, not 2)"),
         ("{}" + " " * 2**20, "(larger than 1 MiB)"),
-        ("{}".ljust(2**20), "(its format is None, not 1)"),
+        ("{}".ljust(2**20), "(its format is None, not 2)"),
     ],
     ids=range(5),
 )
