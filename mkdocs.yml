@@ -60,6 +60,7 @@ nav:
   - Operate:
       - running.md
       - checkpoints.md
+      - steering.md
       - devices.md
       - monitoring.md
       - troubleshooting.md
