@@ -175,7 +175,7 @@ class Job(PipelineJob):
                 more workers fail at once, the job must resume from a checkpoint. Optimizers that use all gradients
                 together are not sharded.
             buffers: how a step combines buffers that `forward()` changes, by name or pattern: "mean", "sum" (of what
-                each batch adds) or "first" (the first batch's value; the default outside of batch norms).
+                each batch adds) or "first" (the first batch's value).
 
         Raises:
             ConfigError: an object has no state, or can't be trained batch by batch.

@@ -3,8 +3,6 @@
 An engine computes the batches and compares their digests. A mismatch starts an *inquiry*, which repeats the batch on
 all workers. They prepare a *ruling* together, and enforce it once they have agreed that none has failed meanwhile.
 
-## Limits (checks): What is checked for silent data corruption
-
 What is compared, and when:
 
 - A batch's gradients: in random steps, in a run's third step, and in a new worker's first. In a pipeline that needs
@@ -16,11 +14,6 @@ What is compared, and when:
   16, each time another. A checked step also compares the optimizer's results, unless the step is repeated, or the
   optimizer is on CPUs and has hooks of the script's.
 - Those of a pipeline: every `snapshot.scrub_steps`.
-
-A framework's own engine has no check.
-
-The job records the events `wrong`, `went_back` and `reviewed`, and the metrics `elaswave_rechecked_batches_total` and
-`elaswave_wrong_results_total`.
 """
 
 import socket

@@ -1,15 +1,4 @@
-"""The interface of data sets, and samples cut from a stream of tokens.
-
-## Limits (pipelines): Datasets of equally shaped tensors
-
-Besides torch's datasets, `job.pipeline` takes an object with `__len__`, `sample(index)`, which returns tensors of one
-shape, and `identity()`, a string that identifies the data. It is shuffled, unless `in_order = True`. These methods are
-optional:
-
-- `inputs_and_targets(rows)` splits a stack of samples. By default each token predicts the next.
-- `batch(ids)` returns (inputs, targets) for samples that cannot be stacked.
-- `work(index)` is proportional to a sample's compute time, so that long samples don't make a worker a straggler.
-"""
+"""The interface of data sets, and samples cut from a stream of tokens."""
 
 import hashlib
 from bisect import bisect_right
