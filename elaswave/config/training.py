@@ -300,6 +300,10 @@ class Training(Section):
     clip_norm: Annotated[float, Field(ge=0)] = 1.0
     """Largest gradient norm of a pipeline; 0 disables clipping. A script's own optimizer is clipped only if this is
     given."""
+    max_consecutive_nans: Count = 0
+    """So many steps in a row whose loss or gradient is not finite are skipped; then a pipeline saves and stops."""
+    iterations_to_skip: tuple[PositiveInt, ...] = ()
+    """Steps whose samples a pipeline passes over, without computing them."""
     precision: Precision = Precision.FP32
     """Compute precision: `fp32` or `bf16`."""
     denormals: Denormals = Denormals.AUTO
@@ -316,6 +320,12 @@ class Training(Section):
     @classmethod
     def _is_choice(cls, key: str, word: str) -> bool:
         return key == "device" or super()._is_choice(key, word)
+
+    def refuse_skipping(self, why: str) -> None:
+        """Raise ConfigError if a setting asks to skip steps."""
+        for key in ("max_consecutive_nans", "iterations_to_skip"):
+            if value := getattr(self, key):
+                raise ConfigError(f"training.{key}", value, why)
 
     @model_validator(mode="after")
     def _check_batch(self) -> Self:

@@ -62,8 +62,9 @@ def _verdicts(record: RunRecord, reference: Mapping[int, str] | None, over: bool
     primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "coordinator")
     num_earlier, sample_violations = audit_samples(record)
     earlier = f", after {_count(range(num_earlier), 'earlier run')}" if steps and num_earlier else ""
+    skipped = f" ({len(record.skipped_steps)} skipped)" if record.skipped_steps else ""
     results = {
-        Rule.LEDGER: (steps + earlier, chain(_accounting_violations(record), sample_violations)),
+        Rule.LEDGER: (steps + skipped + earlier, chain(_accounting_violations(record), sample_violations)),
         Rule.DIGESTS: (
             steps + (" and a reference" if steps and reference is not None else ""),
             _digest_violations(record, reference),
@@ -215,6 +216,11 @@ def _digest_violations(record: RunRecord, reference: Mapping[int, str] | None) -
     for event in record.all(Kind.REVIEWED):
         if event.get("doubtful_from") is not None and reference is None:
             yield f"steps from {event['doubtful_from']} on may be corrupted, as a worker was faulty"
+    for step in record.skipped_steps:
+        skipping = [commit for commit in record.trusted_commits_of(step) if commit.get("skipped")]
+        before = record.trusted_commits_of(step - 1)[-1:]
+        if before and any(commit["digest"] != before[0]["digest"] for commit in skipping if exact):
+            yield f"step {step} was skipped, but has changed the state"
     for step in record.all_commits:
         workers_by_bits: dict[int, dict[tuple[str, str], str]] = {}
         for event in record.trusted_commits_of(step):

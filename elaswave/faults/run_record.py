@@ -183,6 +183,7 @@ class RunRecord:
     files: Sequence[ProcessRecord]
     all_commits: EventsByStep
     ballots: EventsByStep
+    skipped_steps: Sequence[int]
     num_layers: int  # that any ballot has gradients of
     newest_t: float  # of all events
 
@@ -254,6 +255,7 @@ def read_record(folder: Path, until_t: float = math.inf) -> RunRecord:
     settings = _settings(folder / "config.json")
     files = {path: ProcessRecord() for path in sorted((folder / "events").glob("*.jsonl"))}
     commits, ballots = EventsByStep(), EventsByStep()
+    skipped_steps = set[int]()
     num_layers = 0
     newest_t = -math.inf
     for path, process in files.items():
@@ -264,6 +266,7 @@ def read_record(folder: Path, until_t: float = math.inf) -> RunRecord:
             process.add(event, settings.elasticity.collective_timeout_s)
             if event["kind"] == Kind.STEP_COMMITTED:
                 commits.add(event["step"], event)
+                skipped_steps.update([event["step"]] if event.get("skipped") else ())
             elif event["kind"] == Kind.BALLOT:
                 ballots.add(event["step"], event)
                 num_layers = max([num_layers, *(stop for _, _, stop in event["gradients"])])
@@ -275,6 +278,7 @@ def read_record(folder: Path, until_t: float = math.inf) -> RunRecord:
         files=list(files.values()),
         all_commits=commits,
         ballots=ballots,
+        skipped_steps=sorted(skipped_steps),
         num_layers=num_layers,
         newest_t=newest_t,
     )

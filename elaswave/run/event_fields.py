@@ -314,6 +314,7 @@ class CommitFields(TypedDict, total=False):
     last: int
     loop: int
     loaded: bool
+    skipped: str
     mhz: int
     step_nominal_s: float
     energy_j: float

@@ -187,10 +187,10 @@ def digests(history: History) -> dict[int, str]:
 
 
 @cache
-def digests_alone(starter: Starter, steps: int) -> dict[int, str]:
+def digests_alone(starter: Starter, steps: int, *overrides: str) -> dict[int, str]:
     """Digest of every step of one worker without faults."""
     with tempfile.TemporaryDirectory() as folder:
-        return digests(history_of(starter, Path(folder, "one"), workers=1, steps=steps))
+        return digests(history_of(starter, Path(folder, "one"), workers=1, steps=steps, overrides=overrides))
 
 
 def in_rounds(rounds: Sequence[str], apart: int) -> str:
@@ -201,23 +201,32 @@ def in_rounds(rounds: Sequence[str], apart: int) -> str:
 
 
 def check_rounds(
-    starter: Starter, folder: Path, rounds: Sequence[str], *overrides: str, workers: int = 4, apart: int = 4
+    starter: Starter,
+    folder: Path,
+    rounds: Sequence[str],
+    *overrides: str,
+    workers: int = 4,
+    apart: int = 4,
+    training: Sequence[str] = (),
 ) -> History:
     """One job takes several scenarios of step 3, `apart` steps after each other, and has the bits of one worker.
 
     The survivors of a round do the next step alone, and are held in it until the dead are replaced. These may take a
     step each to enter, so `apart` is two more than the victims of a round. The last replacements race the job's end.
+    `training` has the overrides that change the bits.
     """
     faults = in_rounds(rounds, apart)
     count = faults.count("[[fault]]")
     hold = fault(range(workers), "step", 4, what="hold", for_s=HELD_S)
     faults += in_rounds([hold] * (len(rounds) - 1), apart)
     steps = 5 + (len(rounds) - 1) * apart
-    with MiniJob(starter, folder, workers=workers, steps=steps, faults=faults, overrides=[*PATIENT, *overrides]) as job:
+    with MiniJob(
+        starter, folder, workers=workers, steps=steps, faults=faults, overrides=[*PATIENT, *overrides, *training]
+    ) as job:
         for number in range(len(rounds) - 1):
             job.replace_the_dead(hold=count + number)
         history = job.wait()
-    assert digests(history) == digests_alone(starter, steps)
+    assert digests(history) == digests_alone(starter, steps, *training)
     assert [number for number in range(count) if not ranks_hit(folder, number)] == [], "every fault has come"
     return history
 

@@ -170,7 +170,7 @@ class LocalShards:
 
     def vetoes(self) -> bool:
         """Return whether the open step must be repeated, also if this worker hasn't come to apply its update."""
-        if self.update is None or len(self.update.rows) == 1:
+        if self.update is None or len(self.update.rows) <= 1:
             return self.is_vetoed
         return self.digest(self.index, self.update.version - 1) != self.digests[self.update.version - 1][self.index]
 

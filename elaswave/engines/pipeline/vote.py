@@ -30,7 +30,7 @@ from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.stepper import runs_in_shard
 
 SLOTS_PER_MICRO_BATCH = 5
-DAMAGE_SLOTS = 2  # for units of weights, and snapshots
+DAMAGE_SLOTS = 3  # for units of weights, snapshots, and values that are not finite
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +45,7 @@ class Vote:
         digests: the digest of every shard as it arrived in a new layout, in [0, 2**64); 0 once that is verified.
         damaged_weights: the number of damaged units among the weights that all members have used in the step.
         damaged_snapshots: the number of damaged snapshots on all members.
+        not_finite: the number of members that have met a loss or a gradient that is not finite.
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
         renormalized_rows: the rows that embeddings with `max_norm` have renormalised, see `encode_renormalized_rows`.
         expert_loads: tokens per expert, of all routers with a bias that is updated.
@@ -59,6 +60,7 @@ class Vote:
     digests: tuple[int, ...]
     damaged_weights: int = 0
     damaged_snapshots: int = 0
+    not_finite: int = 0
     fit: tuple[int, ...] = ()
     renormalized_rows: tuple[int, ...] = ()
     expert_loads: tuple[int, ...] = ()
@@ -74,14 +76,23 @@ class Vote:
         return total * self.correction
 
 
+class Skip(NamedTuple):
+    """The decision to skip a step: its `kind` for the ledger, the state's new `IN_A_ROW`, and `why` for the user."""
+
+    kind: str
+    in_a_row: int
+    why: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AcceptedStep:
     """A step that the members of a view (`epoch`) have accepted, until it is committed."""
 
     vote: Vote
-    norm: float
+    norm: float | None
     rates: tuple[float, ...]
     epoch: int
+    skip: Skip | None = None
 
 
 class CommitReport(NamedTuple):
@@ -116,6 +127,7 @@ class Ballot:
     digests: Mapping[int, int]
     damaged_weights: int = 0
     damaged_snapshots: int = 0
+    not_finite: int = 0
     fit: Sequence[int] | np.ndarray = ()
     renormalized_rows: Sequence[int] | np.ndarray = ()
     expert_loads: Sequence[int] | np.ndarray = ()
@@ -185,7 +197,7 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     edges = np.bincount(starts, minlength=size.num_layers + 1) - np.bincount(stops, minlength=size.num_layers + 1)
     sections.micro_batches_by_layer[:] = np.cumsum(edges)[: size.num_layers]
     sections.limbs[:] = ballot.limbs
-    sections.damages[:] = ballot.damaged_weights, ballot.damaged_snapshots
+    sections.damages[:] = ballot.damaged_weights, ballot.damaged_snapshots, ballot.not_finite
     sections.fit[:] = ballot.fit
     sections.renormalized_rows[:] = ballot.renormalized_rows
     sections.expert_loads[:] = ballot.expert_loads
@@ -200,10 +212,12 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
     sections = _Sections(size, total.numpy())
     _check_counted_once(sections, size)
     weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
-    damaged_weights, damaged_snapshots = sections.damages.tolist()
+    damaged_weights, damaged_snapshots, not_finite = sections.damages.tolist()
     members_with_gradient = sections.with_gradient.view(np.uint16)[: size.num_parameters]
     targets = int(sections.targets.sum())
-    auxiliary_sums = sections.auxiliary_bits.view(np.float64).reshape(size.num_micro_batches, -1).sum(0)
+    auxiliary_sums = (
+        sections.auxiliary_bits.view(np.float64).reshape(size.num_micro_batches, size.num_auxiliary_losses).sum(0)
+    )
     return Vote(
         losses=tuple(sections.loss_bits.copy().view(np.float64).tolist()),
         correction=targets_per_step / weight if weight else 0.0,
@@ -212,6 +226,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
         digests=tuple(map(unsigned, sections.digests.tolist())),
         damaged_weights=damaged_weights,
         damaged_snapshots=damaged_snapshots,
+        not_finite=not_finite,
         fit=tuple(sections.fit.tolist()),
         renormalized_rows=tuple(sections.renormalized_rows.tolist()),
         expert_loads=tuple(sections.expert_loads.tolist()),

@@ -79,6 +79,11 @@ def check(config: Config, *, informs_user: bool) -> None:
 
     Call this when the training begins.
     """
+    if config.model.name in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME):
+        config.training.refuse_skipping(
+            "only a pipeline can skip steps. In a loop, call optimizer.step() only if clip_grad_norm_(...).isfinite(), "
+            "or if the step's number is none of those to skip"
+        )
     is_unread = isinstance(sys.argv, WatchedArguments) and not sys.argv.were_read
     ignored = [given for given in settings_among(peek_arguments()) if not _has_counted(given, config)]
     if ignored and is_unread:

@@ -11,6 +11,7 @@ from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import Scalars
 
 SKIP_PREFIX = "skip."
+IN_A_ROW = f"{SKIP_PREFIX}in_a_row"  # whole steps that were not finite, since the last one that was trained
 LAGGING_PREFIX = f"{SKIP_PREFIX}state."  # then a weight that lags, a dot, and the name of one of its scalars
 
 

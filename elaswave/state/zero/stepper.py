@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from itertools import product
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -41,7 +42,7 @@ TRIAL_STEPS = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Update:
-    """All that is needed to make a `version` of a shard from the one before.
+    """All that is needed to make a `version` of a shard from the one before; that of a skipped step has no rows.
 
     Attributes:
         rows: the reduced gradient, as float32 or fixed-point sums; then the weights to start from, if these aren't
@@ -94,6 +95,9 @@ class Stepper:
     ) -> Iterator[None]:
         """Do what `apply` does, and pause between two blocks; the state has no version until the last one."""
         assert slot.version == update.version - 1
+        if not update.rows:
+            self._skip(slot, update, looks or ())
+            return
         slot.version = None
         rule = self._rule
         options = rule.options(update.version)
@@ -129,6 +133,14 @@ class Stepper:
             weight: state for weight, state in sorted(lagging.items()) if state != self._state_of(weight, stepped[0])
         }
         slot.scalars = {**stepped[0], **lagging_scalars(still_lagging), **update.scalars}
+        slot.version = update.version
+
+    def _skip(self, slot: ShardSlot, update: Update, looks: Sequence[Look]) -> None:
+        """Make a state its own next version, with the scalars of an update that has no rows."""
+        for (number, ranges), look in product(enumerate(self._blocks), looks):
+            first = number * self._block_size
+            look(ranges, {kind: tensor[first : first + count(ranges)] for kind, tensor in slot.tensors.items()})
+        slot.scalars = {**slot.scalars, **update.scalars}
         slot.version = update.version
 
     def _on_device(self, tensor: torch.Tensor) -> torch.Tensor:

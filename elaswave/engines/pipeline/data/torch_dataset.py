@@ -4,8 +4,8 @@ A script's dataset may be smaller than a step. An iterable one must yield the sa
 exhausted generator ends the job.
 
 The global generators are seeded for each sample, from `training.seed` and the sample's position in the run, without
-effect on the script's own draws. If a dataset draws nothing, `repeatable = True` on it saves 0.2 ms per micro-batch and
-0.01 ms per streamed sample; `TensorDataset` doesn't need that.
+effect on the script's own draws. If a dataset draws nothing and never changes, `repeatable = True` on it saves that,
+and lets its samples be read ahead.
 """
 
 import hashlib
@@ -69,18 +69,17 @@ class SeededLoading:
 
 
 PROBES = 8  # number of samples in the digest that identifies a data set, besides its length
-STEPS_KEPT = 3  # steps whose samples are kept of a stream: the current one, and those that a rollback may return to
+STEPS_KEPT = 4  # steps whose samples are kept of a stream: the next, this one, and those that may be repeated
 
 
 class CollatedDataset:
     """Collates any samples by `collate`; or pairs (input, target) by the data set's own method, or as torch does."""
 
-    repeatable = True
-
     def __init__(self, dataset: Any, collate: Collate | None) -> None:
         """Wrap a data set, and choose its collate function. Without `collate`, samples must be (input, target)."""
         self._dataset = dataset
         self._name = type(dataset).__name__
+        self.repeatable = getattr(dataset, "repeatable", False)
         self._needs_pairs = collate is None
         self._collate: Collate = collate or getattr(dataset, "collate", default_collate)
         self.probes: Sequence[int] = [0]  # samples that may differ in their number of targets
@@ -195,6 +194,7 @@ class StreamDataset(CollatedDataset):
         self._stream: Iterator[Any] = iter(())
         self._next_index = 0
         self._identity = ""
+        self._error: Exception | None = None  # that has ended the stream before `_next_index`
         # A stream may be readable only once, so all generators are seeded before it first uses one.
         self._loading = SeededLoading(always=True, never=_uses_no_rng(dataset))
         self.sample(0)
@@ -229,6 +229,7 @@ class StreamDataset(CollatedDataset):
     def _read_from_start(self, seed_sample: SeedSample) -> None:
         """Read the first samples, and check that they are the same as the first time."""
         self._kept.clear()
+        self._error = None
         self._stream = iter(self._dataset)
         self._next_index = 0
         with suppress(StopIteration):
@@ -255,10 +256,16 @@ class StreamDataset(CollatedDataset):
 
     def _read_next(self) -> Any:
         """Return the stream's next sample, starting it again at its end; raise ConfigError if it can't restart."""
+        if self._error is not None:  # a generator that has raised would seem to be at its end
+            raise self._error
         for _ in range(2):
-            with suppress(StopIteration):
+            try:
                 return next(self._stream)  # a `for` would call `__iter__`, which may start the stream again
-            self._stream = iter(self._dataset)
+            except StopIteration:
+                self._stream = iter(self._dataset)
+            except Exception as error:
+                self._error = error
+                raise
         why = f"has ended after {self._next_index} samples and cannot be read again"
         remedy = "give an IterableDataset whose __iter__ reopens the source, or lower training.steps"
         raise self.refuse(f"{why}; {remedy}")

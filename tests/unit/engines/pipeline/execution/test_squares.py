@@ -24,7 +24,6 @@ from torch.nn import functional
 
 from elaswave.engines.pipeline.execution.messages import Parcel
 from elaswave.engines.pipeline.models.transformer import KeyedDropout
-from elaswave.errors import NumericsError
 
 DEPTH, WIDTH, TARGETS = 4, 6, 3
 MEASURED = 2
@@ -136,8 +135,8 @@ def test_what_is_to_be_added_at_once_waits_for_its_other_parts():
 def test_a_square_that_is_infinite_is_named():
     alone = stage()
     alone.enable_squares(lambda step: True, 10**80)
-    with pytest.raises(NumericsError, match="micro-batch 0 has a gradient of inf"):
-        compute([alone], [(0, 0, DEPTH)], 0, step=MEASURED)
+    compute([alone], [(0, 0, DEPTH)], 0, step=MEASURED)
+    assert "micro-batch 0 has a gradient of inf" in alone.gradients.not_finite.cause
 
 
 @pytest.mark.parametrize("lost", [1, 2, 3])

@@ -1,5 +1,6 @@
 """A stage computes each micro-batch alone: whoever computes which layers, in whatever order, the sums are the same."""
 
+import re
 from functools import cache
 
 import pytest
@@ -31,7 +32,7 @@ from torch.nn import functional
 from elaswave.engines.pipeline.execution.messages import Parcel
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.models.transformer import LayerSpec
-from elaswave.errors import ConfigError, NumericsError
+from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
 
 ALL = ((0, LAYERS),)
@@ -277,9 +278,8 @@ def test_a_gradient_that_is_not_finite_names_parameter_micro_batch_and_value(fac
     stage = whole_stage(layers_of(Toy(Loud(factor))))
     stage.forward(1, 4, 0, 2, Parcel(), ((0, 2),))
     stage.backward_input(1, 4, 0, 2, Parcel())
-    with pytest.raises(NumericsError, match=rf"^{told}; .*optimizer.lr"):
-        stage.backward_weight(4, 0, 2)
-    assert stage.gradients.summed_layers == {}
+    stage.backward_weight(4, 0, 2)
+    assert re.match(rf"{told}; .*optimizer.lr", stage.gradients.not_finite.cause)
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)

@@ -1,0 +1,32 @@
+"""Lists what a worker is about to read of the data, for `data.read_ahead`."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from elaswave.core.member import Member
+from elaswave.engines.pipeline.data.microbatch import SampleIds
+from elaswave.engines.pipeline.data.read_ahead import Read
+from elaswave.engines.pipeline.execution.executor import Operation
+from elaswave.engines.pipeline.planner.plan import Plan, Segment
+from elaswave.engines.pipeline.registered import RegisteredModel
+
+
+def coming_reads(
+    member: Member, model: RegisteredModel, plan: Plan, operations: Sequence[Operation]
+) -> Iterator[tuple[Read[Any], SampleIds]]:
+    """Yield the reads of the open step's `operations`, and then those of the next step if the plan stays."""
+    batches = model.batches
+    num_layers = model.stage.layers.num_layers
+
+    def needs_batch(segment: Operation | Segment) -> bool:
+        return segment.start == 0 or segment.stop == num_layers
+
+    yield from batches.reads(
+        member.step + 1, [(op.micro_batch, needs_batch(op)) for op in operations if op.kind == "F"]
+    )
+    step = member.step + 2
+    if step <= member.last_step and step not in member.config.training.iterations_to_skip:
+        index = member.index
+        tasks = plan.tasks_at(plan.position_of(index), plan.first_tasks(batches.course.micro_batches(step)))
+        segments = [(task.micro_batch, x) for task in tasks for x in task.segments if x.member == index]
+        yield from batches.reads(step, [(micro_batch, needs_batch(x)) for micro_batch, x in segments])
