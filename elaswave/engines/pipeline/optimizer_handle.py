@@ -226,8 +226,8 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
 
     Raises ConfigError if the optimizer has other parameters.
     """
-    layers = model.stage.layers
-    table = model.stage.layers.parameter_table
+    layers = model.stage.layers.whole
+    table = layers.parameter_table
     index_of: dict[int, int] = {}
     for number, module in layers.script_modules.modules.items():
         given = dict(module.named_parameters())
@@ -242,7 +242,7 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
     # the optimizer may be of the handle's parameters
     if any(id(parameter) not in index_of for _, parameter in parameters):
         index_of |= {id(parameter): index for index, parameter in enumerate(model.parameters())}
-    group_numbers: list[int | None] = [None] * len(table.parameters)
+    number_of: dict[str, int | None] = {}
     attributes: dict[str, Mapping[str, Any]] = {}
     for number, parameter in parameters:
         if id(parameter) not in index_of:
@@ -250,10 +250,13 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
             remedy = "make the optimizer of parameters of the modules given to job.pipeline, or of what that returned"
             why = f"{problem}; {remedy}"
             raise ConfigError("optimizer", type(optimizer).__name__, why)
-        group_numbers[index_of[id(parameter)]] = number if parameter.requires_grad else None
+        weight = table.parameters[index_of[id(parameter)]].name
+        number_of[weight] = number if parameter.requires_grad else None
         if plain := {name: value for name, value in vars(parameter).items() if isinstance(value, int | float | str)}:
-            attributes[table.parameters[index_of[id(parameter)]].name] = plain
-    return replace(schema.make_groups(table.parameters, group_numbers, options_of(optimizer)), attributes=attributes)
+            attributes[weight] = plain
+    stored = model.stage.layers.parameter_table.parameters  # with groups of workers, these are slices
+    group_numbers = [number_of.get(parameter.name) for parameter in stored]
+    return replace(schema.make_groups(stored, group_numbers, options_of(optimizer)), attributes=attributes)
 
 
 def _schedule_given(optimizer: torch.optim.Optimizer, schedule: Schedule | None) -> Schedule | None:

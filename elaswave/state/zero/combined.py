@@ -51,6 +51,7 @@ def combined(rules: Sequence[UpdateRule], parameters: "Sequence[Parameter]") -> 
     groups = Groups(
         options=tuple(options for rule in rules for options in rule.groups.options),
         spans=tuple(spans for rule in rules for spans in rule.groups.spans),
+        whole_spans=tuple(spans for rule in rules for spans in rule.groups.whole_spans),
         frozen=reduce(intersect, (rule.groups.frozen for rule in rules)),
         whole={first + number: dims for first, rule in firsts for number, dims in rule.groups.whole.items()},
     )

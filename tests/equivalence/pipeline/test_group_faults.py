@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from support import pretended
+from support.scripts import grouped_script
 from support.training import HELD_S, PATIENT, TINY, MiniJob, Starter, digests, fault, history_of, wait_until
 
 from elaswave.config import from_mapping
@@ -40,7 +41,7 @@ def one_group(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> tup
 
 def train_alone(folder: Path, resume: Path | str = "", **sections: dict) -> Path:
     """Train in this process, without groups, and return the last checkpoint."""
-    saving = {"every_steps": STEPS, "folder": str(folder / "checkpoints"), "resume": str(resume)}
+    saving = {"every_steps": 6, "folder": str(folder / "checkpoints"), "resume": str(resume)}
     train(from_mapping(tomllib.loads(CONFIG) | {"checkpoint": saving, "run": {"progress": False}} | sections))
     return checkpoint(folder, STEPS)
 
@@ -74,6 +75,11 @@ def test_one_worker_resumes_from_a_group_and_from_its_universal_checkpoint(one_g
 def test_too_few_workers_are_refused_with_the_degrees_that_work(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"a group needs 2 workers, and the job has 1.*\(tensor, expert\) = \(1, 1\)"):
         train_alone(tmp_path, parallelism={"tensor": 2})
+
+
+def test_heads_that_do_not_divide_are_refused_with_the_degrees_that_work(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"6 heads.* parallelism.tensor = 1, 2, 3, 6 and parallelism.expert = 1$"):
+        train_alone(tmp_path, model={"layers": 1, "width": 12, "heads": 6}, parallelism={"tensor": 4})
 
 
 def test_mates_wait_for_a_newcomer_while_complete_groups_take_their_layers(starter, folder: Path, one_group) -> None:
@@ -130,12 +136,31 @@ def test_without_a_complete_group_and_a_replacement_the_last_step_is_saved(start
 
 
 @pytest.mark.slow
-def test_a_faulty_processor_is_named_and_not_its_mate(starter, folder: Path, one_group) -> None:
+def test_groups_resume_from_one_worker_and_name_a_faulty_processor(starter, folder: Path, tmp_path: Path, one_group):
+    train_alone(tmp_path / "alone")
     faults = f'[[fault]]\nwhat = "wrong"\nranks = [3]\nstep = {STEPS - 2}\n'
-    overrides = [TENSOR, "--elasticity.recheck=1"]
+    overrides = [TENSOR, "--elasticity.recheck=1", f"--checkpoint.resume={checkpoint(tmp_path / 'alone', 6)}"]
     with MiniJob(starter, folder, workers=6, config=CONFIG, faults=faults, overrides=overrides):
         wait_until(lambda: bool(events_of(folder, Kind.WRONG)))
     assert [(event["cause"], event["target_rank"]) for event in events_of(folder, Kind.WRONG)] == [("processor", 3)]
+    losses, expected = (
+        {event["step"]: event["loss"] for event in events_of(path, Kind.STEP_COMMITTED) if 6 < event["step"] < 10}
+        for path in (folder, one_group[0])
+    )
+    assert losses == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.slow
+def test_a_script_sees_whole_weights_through_a_kill(starter, folder: Path, tmp_path: Path) -> None:
+    """Each group computes rounds of two micro-batches, with half of the experts on each worker."""
+    grouped_script.train(tmp_path / "alone.pt", "--run.progress=false")
+    grid = ["--parallelism.expert=2", TWO_STAGES, "--parallelism.fluid=true", "--parallelism.schedule=1f1b-split"]
+    script = [grouped_script.__file__, str(tmp_path / "groups.pt"), *grid]
+    with MiniJob(starter, folder, script=script, faults=fault([3], "backward")) as job:
+        job.wait()
+    assert -signal.SIGKILL in job.statuses
+    seen, expected = (torch.load(tmp_path / name) for name in ("groups.pt", "alone.pt"))
+    torch.testing.assert_close(seen, expected, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.slow

@@ -4,6 +4,11 @@ from dataclasses import dataclass
 
 import pytest
 
+from elaswave.base.degrees import Degrees
+from elaswave.config import Model
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
+from elaswave.engines.pipeline.models.transformer import GPT
 from elaswave.errors import ConfigError
 from elaswave.state.zero.schema import group_marks, groups_by_choice, groups_by_decay
 
@@ -15,6 +20,8 @@ class Weight:
     start: int
     stop: int
     is_trained: bool = True
+    part: None = None
+    whole_span: None = None
 
 
 WEIGHTS = [Weight("a.weight", (2, 2), 0, 4), Weight("a.bias", (2,), 4, 6), Weight("b.weight", (1, 2), 6, 8)]
@@ -46,3 +53,21 @@ def test_something_must_be_trained():
         groups_by_choice(WEIGHTS, lambda name, shape: None)
     with pytest.raises(ConfigError, match=r"a dict of options for a\.weight"):
         groups_by_choice(WEIGHTS, lambda name, shape: [0.1])  # type: ignore[arg-type, return-value]
+
+
+def test_groups_and_the_shapes_that_choose_them_are_the_same_however_the_model_is_cut():
+    model = GPT(Model(layers=1, width=8, heads=2))
+    whole = Layers(model, seed=0)
+
+    def choose(name: str, shape: tuple[int, ...]) -> dict[str, float] | None:
+        return None if "project" in name else {"lr": shape[0] / 1000}
+
+    groups, of_slices = (
+        groups_by_choice(layers.parameter_table.parameters, choose)
+        for layers in (whole, SlicedLayers(whole, model, Degrees(tensor=2)))
+    )
+    assert groups.spans != of_slices.spans
+    assert dict(zip(groups.group_hashes, groups.options, strict=True)) == dict(
+        zip(of_slices.group_hashes, of_slices.options, strict=True)
+    )
+    assert groups.trained_hash == of_slices.trained_hash
