@@ -21,7 +21,7 @@ from elaswave.engines.estimate import (
     survivors_fit,
     workers_needed,
 )
-from elaswave.engines.job_size import JobSize
+from elaswave.engines.job_size import GPUS, JobSize
 from elaswave.engines.sharded.grid import Grid
 from elaswave.errors import ConfigError
 
@@ -62,6 +62,8 @@ def add_options(parser: Parser) -> None:
     about = "of these, the parameters in routed experts"
     parser.add_argument("--expert-parameters", type=parse_amount, default=0.0, metavar="P", help=about)
     add_degrees(parser)
+    about = "sets the assumptions below; with CONFIG, lists the grids that fit on --devices of this kind"
+    parser.add_argument("--gpu", type=str.upper, choices=GPUS, help=about)
     parser.add_argument("--json", action="store_true", help="print this as one JSON object")
     for option, field in ASSUMPTION_OPTIONS.items():
         default: Any = field.default
@@ -136,7 +138,7 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
     assumptions = "Assumed: " + " ".join(
         f"{option} {format_amount(assumed[field.name])}"
         for option, field in ASSUMPTION_OPTIONS.items()
-        if job.expert_parameters or not field.metadata["of_experts"]
+        if field.name != "float32_flops" and (job.expert_parameters or not field.metadata["of_experts"])
     )
     summary = f"{advice(job)} {_about_experts(job)}" if has_sharded_experts else advice(job)
     costs_in_words = _about_determinism(estimates["sharded"]["nccl"]) + _about_waits(job, estimates["sharded"]["nccl"])
@@ -186,8 +188,8 @@ def _about_experts(job: JobSize) -> str:
     """Compare in words the traffic of experts that are sharded like other weights with that of expert parallelism."""
     traffic = expert_traffic(job)
     return (
-        f"If experts are sharded like all other weights, a worker receives {_gb(traffic.sharded)} GB for them in a "
-        f"step, where expert parallelism would need {_gb(traffic.parallel)} GB. Both are equal with batches of "
+        f"If experts are sharded like all other weights, a worker receives {gb(traffic.sharded)} GB for them in a "
+        f"step, where expert parallelism would need {gb(traffic.parallel)} GB. Both are equal with batches of "
         f"{format_amount(traffic.equal_at_tokens)} tokens."
     )
 
@@ -196,14 +198,14 @@ def _cells(job: JobSize, cost: Cost, plain: Cost) -> tuple[str, ...]:
     """Return the table's cells for one way to train; `plain` is the cost under DDP or FSDP2, for the step's ratio."""
     return (
         "yes" if fits(job, cost) else "no",
-        *(_gb(size) if size else "-" for size in (cost.device_bytes, cost.host_bytes, cost.received_bytes)),
+        *(gb(size) if size else "-" for size in (cost.device_bytes, cost.host_bytes, cost.received_bytes)),
         duration(cost.step_s),
         "" if cost is plain else f"{cost.step_s / plain.step_s:.2f} x",
         "restart" if cost.loss_s is None else f"+ {duration(cost.loss_s)}",
     )
 
 
-def _gb(size: float) -> str:
+def gb(size: float) -> str:
     """Format bytes as a number of GB, with one decimal unless it rounds to 100 or more."""
     return f"{size / 1e9:,.0f}" if size >= 99.95e9 else f"{size / 1e9:.1f}"
 
@@ -213,13 +215,13 @@ def advice(job: JobSize) -> str:
     unsharded = replicated(job, nccl=False)
     shard = sharded(job, nccl=False)
     compact = replace(job, is_exact=False, is_compact=True)
-    needed_gb = _gb(unsharded.device_bytes)
-    capacity = f"of {_gb(job.device_memory)} GB"
+    needed_gb = gb(unsharded.device_bytes)
+    capacity = f"of {gb(job.device_memory)} GB"
     # `partners` is the size of a model-parallel group.
     if job.partners > 1 and fits(job, shard):
         can_shrink = job.shards > 1 and job.copies and survivors_fit(job)
         return (
-            f"It fits in model-parallel groups of {job.partners}: a device needs {_gb(shard.device_bytes)} {capacity}, "
+            f"It fits in model-parallel groups of {job.partners}: a device needs {gb(shard.device_bytes)} {capacity}, "
             f"without activations. The job {'can' if can_shrink else 'cannot'} go on with one group less."
         )
     if job.partners == 1 and fits(job, unsharded):
@@ -240,6 +242,6 @@ def advice(job: JobSize) -> str:
     remedy = next((option for option, changed in options.items() if fits(job, sharded(changed, nccl=False))), "")
     if not remedy:
         remedy = f"at least {wanted} workers" if (wanted := workers_needed(job)) else "devices with more memory"
-    device = f"{_gb(shard.device_bytes)} {capacity}"
-    host = f"{_gb(shard.host_bytes)} of {_gb(job.host_memory)} GB"
+    device = f"{gb(shard.device_bytes)} {capacity}"
+    host = f"{gb(shard.host_bytes)} of {gb(job.host_memory)} GB"
     return f"It doesn't fit, even sharded. Use {remedy}: a worker needs {device} on its device, and {host} on its host."

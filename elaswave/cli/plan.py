@@ -1,10 +1,10 @@
 """`elaswave plan CONFIG --lose RANKS`: shows a job's memory, and how it would continue without some workers."""
 
 import math
+import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from functools import cache
 
 from rich.console import Console, RenderableType
 from rich.table import Table
@@ -12,11 +12,12 @@ from rich.text import Text
 
 from elaswave.base.formatting import min_to_max, number_ranges, size
 from elaswave.base.topology import View, ViewMember
-from elaswave.cli import estimate
+from elaswave.cli import estimate, plan_grids
 from elaswave.cli.arguments import Parser
 from elaswave.cli.plan_memory import memory_after_failure, memory_table, runtime_bytes
 from elaswave.config import Config, DvfsBackend, load
 from elaswave.core.profile import Profile
+from elaswave.engines.job_size import GPUS
 from elaswave.engines.pipeline.dvfs.backends import Simulated
 from elaswave.engines.pipeline.footprint import footprint_of
 from elaswave.engines.pipeline.planner.dvfs import AvailableClocks, Clocks, clocks_of
@@ -36,7 +37,7 @@ class Forecast:
     view: View  # its members
     plan: Plan  # the assignment of work
     step: float  # time of a step, in units of the layers' costs; includes the effect of clocks
-    counts: tuple[int, ...]  # per member, the number of micro-batches of which it computes a part
+    counts: tuple[int, ...]  # per member, the number of micro-batches of which it or its group computes a part
     busy: tuple[float, ...]  # per member, the share of the step in which it computes
     clocks: Clocks | None  # of all members; None where clocks are not changed
     layout: Layout  # of the optimizer's shards
@@ -84,7 +85,7 @@ def forecast(config: Config, footprint: Footprint, view: View, previous: View | 
         view=view,
         plan=plan,
         step=step,
-        counts=tuple(map(len, plan.micro_batches)),
+        counts=tuple(len(ids) * plan.degrees.round_size for ids in plan.micro_batches),
         busy=busy,
         clocks=clocks,
         layout=plan.shard_layout(profile.unit_elements, parallel.zero_layout),
@@ -117,18 +118,13 @@ def _surviving_holders(before: Forecast, survivors: Collection[str]) -> list[tup
 
 def _new_elements(profile: Profile, before: Plan, after: Plan) -> int:
     """Count the parameter elements that workers hold under the plan `after`, but didn't hold `before`."""
-    layers_before = dict(zip(before.worker_ids, before.layers, strict=True))
 
-    @cache
-    def added_elements(old_layers: tuple[int, ...], new_layers: tuple[int, ...]) -> int:
-        """Count the elements of the parameters that some new layer uses, but none of the old layers."""
-        units = zip(profile.unit_elements, profile.users, strict=True)
-        return sum(size for size, users in units if {*users} & {*new_layers} and not {*users} & {*old_layers})
+    def holders_by_unit(plan: Plan) -> dict[int, set[str]]:
+        holders = [(bucket.units, {plan.worker_ids[member] for member in bucket.members}) for bucket in plan.buckets]
+        return {unit: worker_ids for units, worker_ids in holders for unit in units}
 
-    return sum(
-        added_elements(layers_before.get(worker, ()), new_layers)
-        for worker, new_layers in zip(after.worker_ids, after.layers, strict=True)
-    )
+    old, new = holders_by_unit(before), holders_by_unit(after)
+    return sum(size * len(new[unit] - old[unit]) for unit, size in enumerate(profile.unit_elements))
 
 
 REPLICAS_SHOWN = 12  # stages with more workers are shown as a summary
@@ -139,12 +135,14 @@ EPILOG = """\
 Every setting of the config can be given on the command line:
   elaswave plan configs/train/gpt_tiny.toml --lose 3 --parallelism.stages 2
 
+Before you book GPUs, ask which grids fit on them, and how long a step takes:
+  elaswave plan configs/train/gpt_pipeline.toml --gpu H100 --devices 16
+
 Before there is a config, ask whether a model fits, and what a step costs:
   elaswave plan --model-parameters 7B --devices 8 --device-memory 80GB
   elaswave plan --model-parameters 70B --devices 64 --tp 8
 
-With a config, times are simulated, without the time for messages. They are
-relative, as only a job can measure how long a layer takes on a device."""
+With a config but no --gpu, times are relative, and leave out messages."""
 
 
 def run(argv: Sequence[str]) -> int:
@@ -152,23 +150,28 @@ def run(argv: Sequence[str]) -> int:
     parser = Parser("plan", about, EPILOG, settings=True)
     parser.add_argument("config", nargs="?", metavar="CONFIG", help="TOML file, such as configs/train/gpt_tiny.toml")
     parser.add_argument("--lose", type=int, nargs="+", default=[], metavar="RANK", help="ranks of failed workers")
-    about = "number of workers of the job (default: two whole pipelines, or more for --lose; without CONFIG 8)"
+    about = "number of workers of the job (default: two whole pipelines, or more for --lose; for GPUs 8)"
     parser.add_argument("--devices", dest="workers", type=int, metavar="N", help=about)
-    parser.add_integer(
-        "--per-node", "K", "workers per node, which fail together (default: one pipeline; without CONFIG 8)"
-    )
+    parser.add_integer("--per-node", "K", "workers per node, which fail together (default: one pipeline; for GPUs 8)")
     estimate.add_options(parser)
     arguments, overrides = parser.parse_with_settings(argv)
+    if arguments.gpu:  # its figures are defaults, which options override
+        parser.set_defaults(**GPUS[arguments.gpu].assumptions())
+        arguments, overrides = parser.parse_with_settings(argv)
+    if arguments.gpu and arguments.lose:
+        parser.error("--lose goes without --gpu, which shows each grid after one failure")
     if (arguments.config is None) == (arguments.model_parameters is None) or (arguments.config and arguments.json):
         parser.error("give either a CONFIG or --model-parameters, which also takes --json")
     if arguments.config and any(getattr(arguments, name) != 1 for name in estimate.DEGREES):
         parser.error("--tp, --cp and --ep go with --model-parameters, not with a CONFIG")
     config = load(arguments.config, overrides)
-    if arguments.model_parameters is not None:
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # a model is only traced, and threads would spin
+    if arguments.model_parameters is not None or arguments.gpu:
         given = ("--devices", arguments.workers), ("--per-node", arguments.per_node)
-        return estimate.show(arguments, config, *(_positive(option, value, 8) for option, value in given))
+        show = plan_grids.show if arguments.config else estimate.show
+        return show(arguments, config, *(_positive(option, value, 8) for option, value in given))
     workers, lost = _workers_and_lost_ranks(config, arguments.workers, arguments.lose)
-    per_node = _positive("--per-node", arguments.per_node, config.parallelism.stages)
+    per_node = _positive("--per-node", arguments.per_node, _pipeline_size(config))
     footprint = footprint_of(config)
     before = forecast(config, footprint, view_of(range(workers), per_node, 1))
     output = [LEGEND, *_plan_table("before" if lost else "plan", before, workers, frozenset())]
@@ -190,14 +193,17 @@ def _positive(key: str, value: int | None, default: int) -> int:
     return default if value is None else value
 
 
+def _pipeline_size(config: Config) -> int:
+    return config.parallelism.stages * config.parallelism.degrees.group_size
+
+
 def _workers_and_lost_ranks(config: Config, workers: int | None, lose: Sequence[int]) -> tuple[int, frozenset[int]]:
     """Check `--devices` and `--lose`, and return the number of workers and the ranks that fail.
 
     By default there are two whole pipelines, or as many as the lost ranks need.
     """
-    stages = config.parallelism.stages
-    pipelines = max(2, math.ceil((max(lose, default=0) + 1) / stages))
-    count = _positive("--devices", workers, stages * pipelines)
+    pipelines = max(2, math.ceil((max(lose, default=0) + 1) / _pipeline_size(config)))
+    count = _positive("--devices", workers, _pipeline_size(config) * pipelines)
     for rank in lose:
         if not 0 <= rank < count:
             raise ConfigError("--lose", rank, f"there is no such rank; use 0 .. {count - 1}, or more --devices")
@@ -213,7 +219,8 @@ def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[in
     """
     plan = forecast.plan
     num_stages = len(forecast.plan.stages)
-    replicas = math.ceil(workers / num_stages)
+    num_groups = math.ceil(workers / plan.degrees.group_size)
+    replicas = math.ceil(num_groups / num_stages)
     table = Table(title=f"{title}: {len(plan.worker_ids)} workers", title_justify="left", show_lines=True)
     table.add_column("stage", justify="right")
     table.add_column("layers")
@@ -222,27 +229,39 @@ def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[in
         table.add_column("workers" if is_summary else f"pipeline {replica}")
     index = {member.rank: number for number, member in enumerate(forecast.view.members)}
     for stage, members in enumerate(plan.stages):
-        ranks = range(stage, workers, num_stages)
+        groups = [plan.degrees.ranks_of(group) for group in range(stage, num_groups, num_stages)]
         most_common = Counter(plan.layers[member] for member in members).most_common(1)
         layers = most_common[0][0] if most_common else ()  # the layers that most workers of this stage have
         if is_summary:
-            cells = [_stage_summary(forecast, members, len(lost.intersection(ranks)))]
+            cells = [_stage_summary(forecast, members, sum(rank in lost for ranks in groups for rank in ranks))]
         else:
-            failed_cells = {rank: Text(f"{rank}: failed", style="red") for rank in lost}
-            cells = [failed_cells.get(rank) or _cell(forecast, rank, index[rank], layers) for rank in ranks]
+            cells = [
+                _cell(forecast, ranks, index[ranks[0]], layers)
+                if all(rank in index for rank in ranks)
+                else _idle_cell(lost.intersection(ranks), [rank for rank in ranks if rank in index])
+                for ranks in groups
+            ]
         table.add_row(str(stage), number_ranges(layers), *cells, *[Text()] * (len(table.columns) - 2 - len(cells)))
     clocks = [] if forecast.clocks is None else [Text(f"clocks of simulated devices: {forecast.clocks.reason}")]
     return [table, Text(plan.reason), *clocks, Text()]
 
 
-def _cell(forecast: Forecast, rank: int, member: int, usual: tuple[int, ...]) -> Text:
-    """Return a worker's cell in the table. It names the worker's layers if most workers of its stage have others."""
+def _idle_cell(failed: Collection[int], idle: Collection[int]) -> Text:
+    """Return the cell of a failed worker, or of a group that lacks some."""
+    states = {"failed": failed, "idle": idle}
+    return Text(
+        "\n".join(f"{number_ranges(sorted(ranks))}: {state}" for state, ranks in states.items() if ranks), "red"
+    )
+
+
+def _cell(forecast: Forecast, ranks: range, member: int, usual: tuple[int, ...]) -> Text:
+    """Return the cell of a worker or a group. It names its layers if most of its stage have others."""
     busy = forecast.busy[member]
     level = BAR_LEVELS[min(int(busy * len(BAR_LEVELS)), len(BAR_LEVELS) - 1)]
     layers = forecast.plan.layers[member]
     own_layers = "" if layers == usual else f"\nlayers {number_ranges(layers)}"
     clock = "" if forecast.clocks is None else f"\n{forecast.clocks.mhz[member]} MHz"
-    return Text(f"{rank}: {forecast.counts[member]} {level} {100 * busy:.0f} %{own_layers}{clock}")
+    return Text(f"{number_ranges(ranks)}: {forecast.counts[member]} {level} {100 * busy:.0f} %{own_layers}{clock}")
 
 
 def _stage_summary(forecast: Forecast, members: Sequence[int], lost: int) -> Text:
@@ -251,7 +270,8 @@ def _stage_summary(forecast: Forecast, members: Sequence[int], lost: int) -> Tex
         return Text(f"none ({lost} failed)", style="red")
     busy = [round(100 * forecast.busy[member]) for member in members]
     counts = [forecast.counts[member] for member in members]
-    summary = f"{len(members)} workers: {min_to_max(counts)} each, {min_to_max(busy)} %"
+    who = "workers" if forecast.plan.degrees.group_size == 1 else "groups"
+    summary = f"{len(members)} {who}: {min_to_max(counts)} each, {min_to_max(busy)} %"
     if forecast.clocks is not None:
         summary += f", {min_to_max([forecast.clocks.mhz[member] for member in members])} MHz"
     return Text(summary + (f" ({lost} failed)" if lost else ""))

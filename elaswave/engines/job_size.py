@@ -1,7 +1,7 @@
 """What an estimate is given: a model's size, its workers, and the speeds that are assumed for their hardware."""
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from elaswave.config import Numerics
 from elaswave.engines.sharded.grid import Grid
@@ -33,6 +33,7 @@ class JobSize:
     tokens: float = _assumed(16_384, "tokens of a step, divided by the number of workers")
     batches: float = _assumed(4, "batches in which a worker computes them")
     flops: float = _assumed(400e12, "operations per second that the model reaches on a device")
+    float32_flops: float = _assumed(50e12, "the same for a CONFIG that computes in float32")
     sequence_length: float = _assumed(4096, "tokens of a sequence")
     attention_flops: float = _assumed(494e12, "operations per second in attention, here by cuDNN")
     deterministic_flops: float = _assumed(191e12, "the same by the deterministic kernel, here FlashAttention-2")
@@ -81,3 +82,37 @@ class JobSize:
     @property
     def shards(self) -> int:
         return self.workers // self.partners
+
+
+class Gpu(NamedTuple):
+    """The data sheet of a kind of GPU with NVLink, and the share of its operations in bfloat16 that a model reaches."""
+
+    device_memory: float  # a GB is taken as 10^9 bytes, which leaves the rest of a GiB to CUDA and NCCL
+    flops: float  # dense
+    float32_flops: float
+    device_speed: float
+    nvlink: float  # in both directions, as `pcie`
+    pcie: float
+    share: float = 0.4
+    source: str = "NVIDIA's data sheet, of whose operations a model reaches 40 %"
+
+    def assumptions(self) -> dict[str, float]:
+        """Return the fields of `JobSize` for this kind, which reaches as much of its data sheet as an H200 does."""
+        usual, sheet = JobSize(model_parameters=0), GPUS["H200"]
+        names = "device_memory", "float32_flops", "device_speed", "nvlink", "pcie"
+        assumed = {name: getattr(usual, name) * getattr(self, name) / getattr(sheet, name) for name in names}
+        speed = self.flops * self.share / (sheet.flops * sheet.share)
+        return assumed | {
+            name: getattr(usual, name) * speed for name in ("flops", "attention_flops", "deterministic_flops")
+        }
+
+
+# The SXM parts, as https://acecloud.ai/blog/nvidia-b200-vs-h200-h100-a100 and
+# https://hmc-tech.com/gpus/nvidia-a100-sxm-vs-nvidia-b200 quote their data sheets. The A100's share is that of Llama 3
+# 70B in docs/performance.md of https://github.com/pytorch/torchtitan; the others' is assumed.
+GPUS = {
+    "A100": Gpu(80e9, 312e12, 19.5e12, 2.04e12, 600e9, 64e9, 0.52, "NVIDIA's data sheet, and torchtitan's 52 % of it"),
+    "H100": Gpu(80e9, 989e12, 67e12, 3.35e12, 900e9, 128e9),
+    "H200": Gpu(141e9, 989e12, 67e12, 4.8e12, 900e9, 128e9),
+    "B200": Gpu(180e9, 2250e12, 75e12, 8e12, 1800e9, 128e9),
+}

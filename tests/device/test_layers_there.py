@@ -11,8 +11,11 @@ from torch.utils.data import TensorDataset
 import elaswave as ew
 from elaswave.base import device
 from elaswave.core.joining import SoloClient
+from elaswave.engines.grids import estimate_grids
+from elaswave.engines.job_size import JobSize
 from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.footprint import footprints_of
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.errors import ConfigError
 
@@ -63,6 +66,25 @@ def train(*overrides: str) -> tuple[int, list[pretend.Counts], list[str]]:
 )
 def test_every_mode_has_the_bits_of_the_cpu(overrides: list[str]):
     assert train(*overrides)[2] == train(*overrides, "--training.device=cpu")[2]
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [[], ["--training.precision=bf16", "--training.numerics=compact", "--training.activation_checkpointing=true"]],
+)
+def test_the_device_has_the_peak_that_plan_estimates(overrides: list[str], monkeypatch):
+    # The update works in blocks, which are a small part of a large model.
+    monkeypatch.setattr("elaswave.state.zero.stepper.DEVICE_BLOCK", 1 << 17)
+    monkeypatch.setattr("elaswave.state.numerics.norm.DEVICE_CHUNKS", 1 << 9)
+    overrides = ["--model.width=256", "--model.layers=8", "--training.micro_batch_size=8", *overrides]
+    overrides += ["--training.steps=2"]
+    config = ew.load_config(None, [*(f"--{word}" for word in SETTINGS.split()), *overrides])
+    (estimate,) = estimate_grids(config, footprints_of(config), JobSize(model_parameters=0, workers=1))
+    gc.collect()
+    before = pretend.counts().bytes_now
+    torch.accelerator.reset_peak_memory_stats()
+    peak = train(*overrides)[1][-1].bytes_most - before
+    assert estimate.healthy.device_bytes == pytest.approx(peak, rel=0.15)
 
 
 def test_modules_of_a_script_stay_its_own():

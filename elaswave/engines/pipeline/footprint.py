@@ -5,10 +5,15 @@ Built-in models have formulas, so that planning for them doesn't import torch. O
 
 import re
 import resource
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any
 
 from elaswave.base import limits
+from elaswave.base.degrees import Degrees
 from elaswave.config import Config
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, LayerMemory, weight_bytes
@@ -18,6 +23,7 @@ from elaswave.launch.worker.status import this_worker
 
 ADAMW_STATE_BYTES = 12  # the master weight and two moments
 BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in units of its width
+GATHERED_INPUTS = 2  # that each position of a group saves whole: those of a block's attention and feed-forward network
 LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass of a cross entropy has at once
 TRAINED_BYTES_MIN = 8  # of a weight and its gradient's sum, at each worker that holds it
 LACK_OF_MEMORY = re.compile("(can't|cannot) allocate memory|out of memory|bad_alloc|^MemoryError", re.IGNORECASE)
@@ -26,24 +32,65 @@ THREAD_FLOPS = 1e11  # about what a fast core reaches
 
 def footprint_of(config: Config) -> Footprint:
     """Return the memory needs of a config's layers and optimizer, from which `elaswave plan` sizes the workers."""
-    profile = shape_of(config.model)
-    if profile is None:
-        from elaswave.engines.pipeline.execution.layers import Layers
-        from elaswave.engines.pipeline.execution.tracing import traced_layers
-        from elaswave.engines.pipeline.models.build import build_model
-        from elaswave.engines.pipeline.models.huggingface import from_path
+    return footprints_of(config)(config.parallelism.degrees)
 
-        seed = config.training.seed
-        is_pretrained = config.model.name == "transformers" and not config.model.adapter_rank
-        built = from_path(config.model, has_weights=False) if is_pretrained else build_model(config.model, seed)
-        model = Layers(built, seed=seed)
+
+def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
+    """Trace a config's model once, and return a function that gives its footprint for any degrees of parallelism.
+
+    That function raises ConfigError for degrees that can't cut the model.
+    """
+    without_weights = cache(partial(_without_weights, config))
+    profile = shape_of(config.model)
+    experts_per_token, unused = 0, Counter[int]()
+    if profile is None:
+        from elaswave.engines.pipeline.execution.tracing import traced_layers, unused_experts
+
+        _, model = without_weights()
         profile = model.profile()
         layers = traced_layers(config, [model.skeleton(number) for number in range(model.num_layers)])
+        experts_per_token, unused = unused_experts(config, model.parameter_table)
     elif config.model.name in ("gpt", "encoder"):
         layers = _transformer_layers(config)
     else:
         layers = [LayerMemory()] * profile.num_layers
-    return Footprint(profile=profile, layers=_with_loss(config, layers), state_bytes=_state_bytes(config))
+    whole = Footprint(
+        profile=profile,
+        layers=_with_loss(config, layers),
+        state_bytes=_state_bytes(config),
+        products=tuple(cost - min(profile.costs) - unused[layer] for layer, cost in enumerate(profile.costs)),
+        experts_per_token=experts_per_token,
+    )
+
+    def footprint_for(degrees: Degrees) -> Footprint:
+        if degrees.group_size == 1:
+            return whole
+        from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
+
+        built, model = without_weights()
+        parts = []
+        for number, layer in enumerate(layers):
+            part = LayerMemory(*(size // degrees.tensor for size in layer))
+            gathered = min(layer.saved, GATHERED_INPUTS * layers[0].output) if whole.products[number] else 0
+            gradients = layer.gradients // degrees.group_size if unused[number] else part.gradients
+            parts.append(
+                part._replace(saved=gathered + (layer.saved - gathered) // degrees.tensor, gradients=gradients)
+            )
+        return replace(whole, profile=SlicedLayers(model, built, degrees).profile(), layers=_with_loss(config, parts))
+
+    return footprint_for
+
+
+def _without_weights(config: Config) -> tuple[object, Any]:
+    """Return a config's model and its `Layers`; no weights are made or downloaded."""
+    from elaswave.engines.pipeline.execution.layers import Layers
+    from elaswave.engines.pipeline.models.build import build_model
+    from elaswave.engines.pipeline.models.huggingface import from_path
+
+    seed = config.training.seed
+    is_pretrained = config.model.name == "transformers" and not config.model.adapter_rank
+    built = from_path(config.model, has_weights=False) if is_pretrained else build_model(config.model, seed)
+    return built, Layers(built, seed=seed)
 
 
 def check_size(config: Config, *, is_on_cpu: bool) -> None:

@@ -11,13 +11,14 @@ from typing import Any
 
 from rich.console import Console
 
+from elaswave.base.degrees import NO_GROUPS
 from elaswave.base.formatting import counted
 from elaswave.cli.arguments import Parser
 from elaswave.config import Config, load
 from elaswave.control.detector import Timeouts
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.dvfs.backends import NOMINAL_MHZ
-from elaswave.engines.pipeline.footprint import footprint_of
+from elaswave.engines.pipeline.footprint import footprints_of
 from elaswave.engines.pipeline.planner.dvfs import profile_of as clocks_of
 from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
@@ -44,7 +45,7 @@ def run(argv: Sequence[str]) -> int:
     """Simulate the job under every policy, print the table of results, and write the report if one is asked for."""
     arguments, overrides = _parser().parse_with_settings(argv)
     config = load(arguments.config, overrides)
-    profile = footprint_of(config).profile
+    profile = footprints_of(config)(NO_GROUPS).profile
     check_stages(config.parallelism, profile.num_layers)
     group_size = config.parallelism.degrees.group_size
     if arguments.devices_per_worker is None:

@@ -1,5 +1,6 @@
 """`elaswave plan`, as called from a shell: what would happen without some workers, as a picture."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -79,6 +80,36 @@ def test_many_workers_are_summed_up(capsys: pytest.CaptureFixture[str]):
     assert "(1 failed)" in out
 
 
+def test_a_group_has_one_cell_and_idles_without_a_member(capsys: pytest.CaptureFixture[str]):
+    before, after = shown(capsys, "--lose", "3", "--parallelism.stages=2", "--parallelism.tensor=2").split("after: ")
+    first, second = [line for line in before.splitlines() if "%" in line and "│" in line]
+    assert re.findall(r"\d-\d:", first) == ["0-1:", "4-5:"]
+    assert re.findall(r"\d-\d:", second) == ["2-3:", "6-7:"]
+    assert "3: failed" in after
+    assert "2: idle" in after
+
+
+LARGE = ("--model.layers=32", "--model.width=4096", "--model.heads=32", "--model.sequence_length=2048")
+
+
+def test_the_grids_that_fit_on_a_kind_of_gpu(capsys: pytest.CaptureFixture[str]):
+    def grids(*words: str) -> tuple[str, list[list[str]]]:
+        out = shown(
+            capsys, *LARGE, "--training.precision=bf16", "--training.train_batch_size=64", "--devices=16", *words
+        )
+        return " ".join(out.split()), [line.split() for line in out.splitlines() if re.match(r" +\d+ +\d", line)]
+
+    text, rows = grids("--gpu=h100")
+    assert f"16 H100. {len(rows)} of " in text
+    assert "These are estimates" in text
+    assert "data sheet" in text
+    assert all(int(row[0]) * int(row[1]) * int(row[2]) == 16 and float(row[4]) <= 80 for row in rows)
+    assert len(grids("--gpu=B200")[1]) > len(rows) == len(grids("--gpu=B200", "--device-memory=80GB")[1])
+    text, (closest,) = grids("--gpu=H100", "--device-memory=1GB")
+    assert "No grid fits; use more --devices" in text
+    assert float(closest[4]) == min(float(row[4]) for row in rows)
+
+
 def test_a_stage_without_anyone(capsys: pytest.CaptureFixture[str]):
     out = shown(capsys, "--lose", "1", "3", "--parallelism.stages", "2", "--devices", "4", "--per-node", "1")
     assert "stages of 2+0 workers, layers 0-5 | none" in out
@@ -99,6 +130,8 @@ def test_state_that_is_on_no_survivor_is_told(capsys: pytest.CaptureFixture[str]
         (("--lose", "-1"), "--lose = -1: there is no such rank"),
         (("--lose", "0", "1", "--devices", "2"), "--lose = [0, 1]: no worker of 2 would be left"),
         (("--devices", "0"), "--devices = 0: give at least 1"),
+        (("--gpu", "H100", "--devices", "101"), "--devices = 101: no grid has work for all"),
+        (("--gpu", "H100", "--model.name", "mixer", "--model.sequence_length", "64"), "leave out --gpu"),
         (("--per-node", "0"), "--per-node = 0: give at least 1"),
         (("--parallelism.stage", "2"), "unknown key"),
         (

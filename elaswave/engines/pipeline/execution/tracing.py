@@ -1,7 +1,9 @@
 """Count what layers save for their backward pass, by running them on tensors without memory."""
 
+from collections import Counter
 from collections.abc import Sequence
 from itertools import chain
+from math import prod
 from typing import Any
 
 import torch
@@ -12,6 +14,8 @@ from torch.func import functional_call
 
 from elaswave.config import Config, Precision
 from elaswave.engines.pipeline.execution.modules import tensors_in
+from elaswave.engines.pipeline.execution.parameter_table import ParameterTable
+from elaswave.engines.pipeline.models.huggingface import read_config
 from elaswave.engines.pipeline.planner.memory import LayerMemory
 
 
@@ -23,15 +27,30 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
     dtype = torch.float32 if config.training.precision is Precision.FP32 else torch.bfloat16
     without_activations = [_sized_by_weights(layer, dtype, is_split=not config.training.compile) for layer in layers]
     traced = []
+    results = dict[str, tuple[Any, int]]()  # by the shapes of a layer and its input, as most blocks are alike
     try:
         with FakeTensorMode(allow_non_fake_inputs=True):
             x = torch.zeros(config.training.micro_batch_size, config.model.sequence_length, dtype=torch.int64)
             for layer, memory in zip(layers, without_activations, strict=True):
-                x, saved = _forward(layer, x, dtype)
+                key = repr(
+                    [[*map(type, layer.modules())], [part.shape for part in (*layer.parameters(), *tensors_in(x))]]
+                )
+                x, saved = results[key] = results.get(key) or _forward(layer, x, dtype)
                 traced.append(memory._replace(saved=saved, output=sum(part.nbytes for part in tensors_in(x))))
     except Exception:  # a user's layer may raise anything
         return without_activations
     return traced
+
+
+def unused_experts(config: Config, table: ParameterTable) -> tuple[int, Counter[int]]:
+    """Return how many experts a token of transformers passes, and by layer the weights of those that it doesn't."""
+    text = read_config(config.model).get_text_config() if config.model.name == "transformers" else None
+    chosen = getattr(text, "num_experts_per_tok", None) or 0
+    unused = Counter[int]()
+    for weight in table.parameters:
+        if chosen and len(weight.shape) == 3:  # transformers stacks the matrices of all experts
+            unused[weight.uses[0][0]] += (weight.shape[0] - chosen) * prod(weight.shape[1:])
+    return chosen, unused
 
 
 def _sized_by_weights(layer: nn.Module, dtype: torch.dtype, *, is_split: bool) -> LayerMemory:

@@ -373,6 +373,13 @@ def _members_and_rounds(task: Task, stage_of: Mapping[int, int]) -> Iterator[tup
         yield segment.member, round_number
 
 
+def segments_in_flight(stage: int, stage_size: int, sizes: Sequence[int], virtual_stages: int) -> int:
+    """Return how many segments a member holds under 1F1B, or Megatron's interleaved 1F1B, in stages of these sizes."""
+    depth = len(sizes)
+    warmup = depth - stage if virtual_stages == 1 else (depth - stage - 1) * 2 + (virtual_stages - 1) * depth + 1
+    return math.ceil(warmup * max(sizes) / stage_size)
+
+
 def _segment_limits(
     warmup_segments: WarmupSegments, stages: Sequence[Sequence[int]], members: Sequence[int], virtual_stages: int
 ) -> tuple[list[int], list[int]]:
@@ -383,22 +390,18 @@ def _segment_limits(
     deadlock.
     """
     staffed_stages = [group for group in stages if group]
-    depth = len(staffed_stages)
-    largest = max(map(len, staffed_stages))
+    sizes = [*map(len, staffed_stages)]
+    limits = [segments_in_flight(stage, size, sizes, virtual_stages) for stage, size in enumerate(sizes)]
+    first_limits = [segments_in_flight(0, size, sizes, virtual_stages) for size in sizes]
     minimum_of = Counter[int]()
     for (position, _), count in warmup_segments.items():
         minimum_of[position] = max(minimum_of[position], count + 1)
-
-    def limit(stage: int, stage_size: int) -> int:
-        # The micro-batches in flight under 1F1B, or under Megatron's interleaved 1F1B.
-        warmup = depth - stage if virtual_stages == 1 else (depth - stage - 1) * 2 + (virtual_stages - 1) * depth + 1
-        return math.ceil(warmup * largest / stage_size)
 
     stage_of = {member: stage for stage, group in enumerate(staffed_stages) for member in group}
     waiting = list[int]()
     held = list[int]()
     for position, member in enumerate(members):
         stage = stage_of[member]
-        waiting.append(max(limit(stage, len(staffed_stages[stage])), minimum_of[position]))
-        held.append(max(limit(0, len(staffed_stages[stage])), minimum_of[position]))
+        waiting.append(max(limits[stage], minimum_of[position]))
+        held.append(max(first_limits[stage], minimum_of[position]))
     return waiting, held

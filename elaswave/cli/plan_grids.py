@@ -1,0 +1,65 @@
+"""`elaswave plan CONFIG --gpu KIND`: shows the grids in which a config fits on some GPUs."""
+
+import argparse
+import textwrap
+
+from elaswave.base.degrees import NO_GROUPS
+from elaswave.base.formatting import duration, text_table
+from elaswave.cli.arguments import WIDTH
+from elaswave.cli.estimate import ASSUMPTION_OPTIONS, format_amount, gb
+from elaswave.config import Config
+from elaswave.engines.grids import GridEstimate, estimate_grids
+from elaswave.engines.job_size import GPUS, JobSize
+from elaswave.engines.pipeline.footprint import footprints_of
+from elaswave.errors import ConfigError
+
+HEADER = ("stages", "replicas", "tensor", "expert", "device", "host", "step", "tokens/s", "| device", "host", "step")
+LEGEND = "GB of the fullest worker, and seconds of a step; behind the bar after one failure, without a standby."
+USED_OPTIONS = (
+    "--flops --float32-flops --attention-flops --deterministic-flops --device-memory --device-speed --nvlink --network "
+    "--host-memory"
+)
+REMEDIES = "more --devices, training.activation_checkpointing, bf16, compact numerics or a smaller micro-batch"
+
+
+def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: int) -> int:
+    """Print the grids that fit, the fastest first, or else the one that comes closest."""
+    is_known = config.model.name in ("gpt", "encoder", "transformers")
+    if not (is_known and (whole := (footprint_for := footprints_of(config))(NO_GROUPS)).has_activations):
+        why = "its work can't be counted without its data; leave out --gpu, or give --model-parameters"
+        raise ConfigError("model", config.model.path or config.model.name, why)
+    assumed = {field.name: getattr(arguments, field.name) for field in ASSUMPTION_OPTIONS.values()}
+    parameters = sum(whole.profile.unit_elements)
+    job = JobSize(model_parameters=parameters, workers=workers, per_node=per_node, **assumed)
+    estimates = estimate_grids(config, footprint_for, job)
+    if not estimates:
+        why = f"no grid has work for all with {config.micro_batches} micro-batches; use fewer, or a larger batch"
+        raise ConfigError("--devices", workers, why)
+    tokens = config.training.train_batch_size * config.model.sequence_length
+    fitting = [estimate for estimate in estimates if estimate.healthy.fit(job)]
+    shown = fitting or [min(estimates, key=lambda estimate: estimate.healthy.device_bytes)]
+    verdict = f"{len(fitting)} of {len(estimates)} grids fit." if fitting else f"No grid fits; use {REMEDIES}. Closest:"
+    options = (f"{name} {format_amount(assumed[ASSUMPTION_OPTIONS[name].name])}" for name in USED_OPTIONS.split())
+    above = f"{parameters:,} trained parameters, {tokens:,} tokens a step, {workers} {arguments.gpu}. {verdict}"
+    below = f"These are estimates: no job has run on GPUs yet. Assumed, from {GPUS[arguments.gpu].source}: "
+    texts = above, LEGEND, below + " ".join(options)
+    above, legend, below = (
+        textwrap.fill(text, WIDTH, break_on_hyphens=False, break_long_words=False) for text in texts
+    )
+    print(
+        above,
+        text_table(HEADER, [_row(estimate, job, tokens) for estimate in shown], left=()),
+        legend,
+        below,
+        sep="\n\n",
+    )
+    return 0
+
+
+def _row(estimate: GridEstimate, job: JobSize, tokens: int) -> list[str]:
+    parallel, replicas, healthy, after = estimate
+    row = [*map(str, (parallel.stages, replicas, parallel.tensor, parallel.expert))]
+    row += [*map(gb, healthy[:2]), duration(healthy.step_s), format_amount(tokens / healthy.step_s)]
+    if after is None:
+        return [*row, "-", "-", "stops"]
+    return [*row, *map(gb, after[:2]), duration(after.step_s) if after.fit(job) else "too big"]
