@@ -99,6 +99,7 @@ def test_a_torn_checkpoint_of_deepspeed_is_stepped_over(
     part.write_bytes(part.read_bytes()[:-100])
     resumed = run(warm, folder / "resumed", "stage-1", "--checkpoint.resume", str(saved), workers=2)
     assert losses(resumed) == pytest.approx({step: expected[step] for step in (11, 12)}, rel=1e-6)
+    assert resumed.origin.step == 10
 
 
 @pytest.mark.draw(2)
@@ -262,7 +263,7 @@ def test_a_pipeline_module_trains_here_there_and_here_again(warm: Starter, folde
 
 @pytest.mark.slow
 def test_a_checkpoint_that_a_failure_has_cost_is_written_at_the_next_step(warm: Starter, folder: Path) -> None:
-    words = "--checkpoint.every_steps", "6", "--checkpoint.keep", "9"
+    words = "--checkpoint.every_steps=6", "--checkpoint.keep=1", "--checkpoint.save_retain_interval=6"
     history = run(warm, folder, "stage-1", *words, variables={"KILLED_IN_SAVE": "6"})
     assert [note for note in history.notes if "interrupted the checkpoint of step 6" in note.text]
     assert sorted(path.name for path in folder.glob("checkpoints/*step-*")) == ["step-00000007", "step-00000012"]
