@@ -128,7 +128,8 @@ def course_rows(history: History) -> Iterator[tuple[str, str]]:
     if history.origin is not None:
         yield "began from", f"step {history.origin.step} in {history.origin.path}"
     if skipped := [f"{step} ({why})" for step, why in skipped_steps(history).items()]:
-        yield "skipped", f"{counted(len(skipped), 'step')}, last {', '.join(skipped[-SKIPPED_MAX:])}"
+        shown = ["..."] * (len(skipped) > SKIPPED_MAX) + skipped[-SKIPPED_MAX:]
+        yield "skipped", f"{counted(len(skipped), 'step')}: {', '.join(shown)}"
 
 
 def skipped_steps(history: History) -> dict[int, str]:

@@ -51,7 +51,7 @@ class Dataset(Protocol):
     - `batch(ids)` makes inputs and targets of samples that cannot be stacked, instead of `inputs_and_targets`.
     - `work(index)`: a number that the time to compute a sample is proportional to, such as its tokens.
     - `in_order = True`: read samples in order, not shuffled.
-    - `repeatable = True`: samples draw nothing from global generators, so those needn't be watched.
+    - `repeatable = True`: samples never change, and draw nothing from global generators; they are read ahead.
     """
 
     def __len__(self) -> int: ...
