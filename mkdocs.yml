@@ -41,6 +41,7 @@ nav:
       - quickstart.md
       - pipeline.md
       - data.md
+      - megatron.md
       - faults.md
       - reports.md
       - recovery.md

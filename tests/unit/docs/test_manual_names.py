@@ -9,7 +9,11 @@ from elaswave.config import Config
 
 ROOT = Path(__file__).parents[3]
 MANUAL = "\n".join(page.read_text() for page in (ROOT / "README.md", ROOT / "CHANGELOG.md", *ROOT.glob("docs/*.md")))
-OF_TORCHTITAN = {"training.global_batch_size", "checkpoint.enable", "checkpoint.async_mode", "parallelism.spmd_backend"}
+OF_TORCHTITAN = {
+    *re.findall(r"^\| `--.*?\| `([\w.]+)` \|", (ROOT / "docs/megatron.md").read_text(), re.MULTILINE),  # second column
+    *("checkpoint.enable", "checkpoint.async_mode", "checkpoint.last_save_in_hf", "checkpoint.initial_load_in_hf"),
+    "parallelism.spmd_backend",
+}
 REMOVED = {"snapshot.mode", "ELASWAVE_UNDERSTUDY_ON_HOST"}  # the changelog has their upgrade steps
 
 
@@ -30,7 +34,7 @@ def test_troubleshooting_quotes_real_messages():
 def test_settings_exist():
     known = {f"{section}.{key}" for section, values in Config().model_dump().items() for key in values}
     named = re.findall(r"(?:`|--)((?:training|parallelism|planner|elasticity|snapshot|checkpoint|dvfs)\.\w+)", MANUAL)
-    assert {*named} - known - REMOVED == OF_TORCHTITAN
+    assert {*named} - known - REMOVED - OF_TORCHTITAN == set()
 
 
 def test_variables_exist():

@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import torch
@@ -52,6 +53,10 @@ def test_the_manual_can_be_read_in_an_afternoon() -> None:
     assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 48_000
 
 
+def test_the_page_for_users_of_megatron_is_short() -> None:
+    assert len((ROOT / "docs/megatron.md").read_text().split()) <= 700
+
+
 def test_the_loop_of_the_readme_is_that_of_the_manual() -> None:
     assert first_script("docs/loop.md").endswith(scripts_of_the_readme()[1])
 
@@ -64,6 +69,12 @@ def test_the_pipeline_of_the_readme_trains_and_saves(tmp_path, monkeypatch) -> N
     dataset = TensorDataset(inputs, (inputs[:, 0] > 0).long())
     exec(scripts_of_the_readme()[0], {"ew": ew, "nn": nn, "torch": torch, "dataset": dataset, **layers})
     assert not torch.equal(torch.load("model.pt")["3.weight"], initial)
+
+
+def test_the_config_of_the_readme_is_the_one_that_its_command_trains() -> None:
+    readme = (ROOT / "README.md").read_text()
+    shown, path = re.search(r"```toml\n(.*?)```.*?elaswave launch (\S+)", readme, re.DOTALL).groups()
+    assert tomllib.loads(shown).items() <= tomllib.loads((ROOT / path).read_text()).items()
 
 
 def scripts_of_the_readme() -> list[str]:
@@ -90,6 +101,7 @@ def test_the_readme_shows_the_papers_system_first() -> None:
         "shortcuts that only CPUs have",
         "elaswave report",
         "](docs/report.png)",
+        "## A real run",
         "--faults",
         "[DVFS](elaswave/",
         "[CLASSP](elaswave/",
