@@ -85,10 +85,8 @@ class Run(Event):
     """A job has started; written by one worker."""
 
     config: dict[str, Any]
-    """All settings."""
     name: str
     workers: int
-    """Workers in the first view."""
     command: str | None = None
     """The command line that starts the same run, without the values of arguments such as `--token`."""
 
@@ -99,15 +97,10 @@ class Node(Event):
 
     node_id: str
     pid: int | None
-    """Process id of the agent."""
     address: Sequence[Any]
-    """Host and port of its listener."""
     started_ticks: int
-    """Start time of the agent's process, as in `joined`."""
     listeners: Sequence[int]
-    """Inodes of the agent's listening sockets."""
     host: str | None = None
-    """Id of the machine on which the process runs."""
 
 
 @event(Kind.ENDED)
@@ -153,7 +146,6 @@ class Stopped(Event):
 
     step: int
     message: str
-    """Text that says how to resume."""
 
 
 @event(Kind.VIEW)
@@ -167,7 +159,6 @@ class ViewChange(Event):
     paused: bool
     """Whether the job has too few workers to run."""
     node_id: str
-    """The coordinator's node."""
     term: int
     """How often the coordinator has changed."""
     follows: int
@@ -217,7 +208,7 @@ class Ballot(Event):
     samples: Sequence[tuple[int, int, int]] | None = None
     """A pipeline's samples of these losses: a source's index in `place`, and its counts before and after them."""
     of: int | None = None
-    """Number of micro-batches of the step, if there are fewer than usual."""
+    """The step's micro-batches, if they are fewer than usual."""
 
 
 @event(Kind.STEP_COMMITTED)
@@ -229,7 +220,6 @@ class Commit(ByWorker):
     voted: int
     """Number of the view whose workers voted for the step."""
     loss: float | None
-    """Mean loss of the step."""
     auxiliary: Mapping[str, float] | None = None
     """The parts of `loss` that are `router_loss`, `z_loss` or `adapter_loss`."""
     norm: float | None = None
@@ -245,9 +235,8 @@ class Commit(ByWorker):
     micro_batches: Sequence[int]
     """Micro-batches whose loss this worker has computed."""
     of: int | None = None
-    """Number of micro-batches of the step, if there are fewer than usual."""
+    """The step's micro-batches, if they are fewer than usual."""
     step_s: Annotated[float | None, Column("median step", duration)]
-    """Duration of the step."""
     counted: int | None = None
     """Number of micro-batches in the all-reduce, according to the vote."""
     skipped: str = ""
@@ -273,13 +262,11 @@ class Commit(ByWorker):
     step_nominal_s: float | None = None
     """Modelled duration of the step, had all clocks been nominal."""
     energy_j: float | None = None
-    """Modelled energy of the step on this worker."""
     energy_nominal_j: float | None = None
     """Modelled energy of the step at the device's nominal clock."""
     device: str = ""
     """The worker's device, such as `cuda:3`; absent if it computes on the CPU."""
     device_bytes: int = 0
-    """Peak memory of the worker on the device."""
     device_total: int = 0
     """Memory of the device; 0 if torch doesn't report it."""
     device_busy: Annotated[int | None, Column("device busy", "{:.0f} %".format, fmean)] = None
@@ -338,18 +325,12 @@ class Recovered(ByWorker):
 
     epoch: int
     step: int
-    """The last committed step."""
     lost: Sequence[int]
-    """Failed ranks."""
     lowest_rank: int
-    """The lowest rank of the view."""
     workers: int | None = None
-    """Number of workers in the view."""
     last: int | None = None
-    """Number of the last step, as in `step_committed`."""
     cause: str
     phases_s: Mapping[str, float]
-    """Seconds by phase."""
     plan: str
     """The reason for this plan."""
     recomputed: int = 0
@@ -357,7 +338,6 @@ class Recovered(ByWorker):
     recomputed_share: float = 0.0
     """The recomputed share of a step's work, over all workers."""
     bytes_moved: int = 0
-    """Bytes of state that this worker has received."""
     choice: str | None
     """The decision whether to wait for a standby, null if none is expected."""
     stage: int | None = None
@@ -392,7 +372,6 @@ class ClocksApplied(ByWorker):
     step: int
     asked_mhz: int
     mhz: int
-    """The applied clock."""
     settled: bool
     """All workers have their planned clocks."""
     simulated: bool
@@ -410,7 +389,6 @@ class FaultInjected(Event):
     step: int | None
     phase: str | None = None
     name: str | None = None
-    """Name of the fault, unique in the run."""
     more: dict[str, Any] | None = None
     """Further settings of the fault in its scenario."""
     where: str | None = None
@@ -421,7 +399,7 @@ class FaultInjected(Event):
     element: int | None = None
     bit: int | None = None
     ahead_s: float | None = None
-    """Seconds by which this worker's later events are ahead; only in runs of earlier releases."""
+    """Seconds by which this worker's later events are ahead, in old runs."""
 
 
 class HarmFields(TypedDict, total=False):
@@ -494,7 +472,7 @@ class Server(Event):
 
     step: int
     what: str
-    """What has happened: `lost`, `back` or `awaited`."""
+    """`lost`, `back` or `awaited`."""
     url: str
     """URL of the server; empty if all servers are awaited."""
     message: str
@@ -528,7 +506,6 @@ class WentBack(Event):
     """A rollback: all workers restart from a checkpoint, and repeat steps. Their earlier commits are void."""
 
     step: int
-    """The last committed step."""
     to: int
     """The step of the checkpoint from which the workers resume; 0 for the script's start."""
     epoch: int
@@ -556,7 +533,6 @@ class Rest(Event):
     """Crash-loop backoff: a new worker has to wait, as its predecessors failed soon after they joined."""
 
     worker_id: str
-    """Id of the new worker."""
     node_id: str
     rest_s: float
     message: str
@@ -567,7 +543,6 @@ class Death(Event):
     """A node has detected the death of a worker."""
 
     worker_id: str
-    """Id of the dead worker, which the next two fields describe, too."""
     rank: int | None
     pid: int | None
     evidence: str
@@ -587,11 +562,10 @@ class Spare(Event):
     """A standby is ready, was activated, or has ended."""
 
     worker_id: str
-    """Id of the standby, whose process id is the next field."""
     pid: int | None
     node_id: str = recorded()
     what: str
-    """What has happened: `ready`, `activated` or `ended`."""
+    """`ready`, `activated` or `ended`."""
     local_rank: int | None = None
     """The local rank that it takes over; null unless it was activated."""
 
@@ -601,7 +575,6 @@ class Waiting(Event):
     """The survivors begin to wait for replacements, or have waited. One records the beginning, and each the end."""
 
     step: int
-    """The last committed step."""
     message: str
     severity: Severity | None
     waited_s: float | None = None
@@ -633,7 +606,6 @@ class Metrics(Event):
 
     step: int
     values: Mapping[str, float]
-    """By the names that the script has given them."""
 
 
 @event(Kind.HELD_OUT)
@@ -695,11 +667,11 @@ class Error(Event):
 
     message: str
     severity: Severity | None
-    """`error` or `warning`; other kinds of events also have `info`. Earlier releases recorded no severity."""
+    """`error` or `warning`; other kinds of events also have `info`."""
     ended: bool | None = None
     """The node has left the job with this error."""
     is_warning: bool | None = None
-    """True if the severity is `warning`, also in runs of earlier releases."""
+    """True if the severity is `warning`."""
     reason: str | None = None
     """Kind of the error: `unsaved` for a checkpoint that was not written, `group_failed` for NCCL or gloo."""
     damaged: str | None = None

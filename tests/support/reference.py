@@ -68,8 +68,9 @@ EVENTS_HEAD = """# Events
 Every process writes one JSON object per line to its own file in `runs/NAME/events/`. `report`, `top`, `check` and
 `serve` read only these files; `run.callbacks` get the same objects.
 
-Each event has `t` (wall-clock seconds) and `kind`; those of workers also have `rank`, `worker_id` and `pid`. Fields in
-italics are optional. Ignore unknown kinds and fields: later releases may add some.
+Each event has `t` (wall-clock seconds) and `kind`; those of workers also have `rank`, `worker_id` and `pid`. In events
+about the job as a whole, `step` is the last committed step. Fields in italics are optional. Ignore unknown kinds and
+fields: later releases may add some.
 """
 
 
