@@ -20,13 +20,15 @@ from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.engines.pipeline.models.stored_weights import find_weight_files
 from elaswave.engines.pipeline.models.transformer import set_streams
+from elaswave.engines.pipeline.pretrained import LoadedLM
 from elaswave.errors import ConfigError
 from elaswave.state import slices
 from elaswave.state.rng_resharding import Streams
 
 Batch = tuple[Any, torch.Tensor]
 Named = dict[str, torch.Tensor]
-CUT, UNTRIED = "cut", "untried"
+EXPERTS = {"flex_olmo": {"num_experts": 8}, "hunyuan_v1_moe": {"num_experts": 8}}  # by default an odd number
+CUT, REFUSED, UNTRIED = "cut", "refused in any pipeline", "untried"
 
 
 def weights_of(layers: Layers) -> Named:
@@ -132,16 +134,18 @@ def saved(stock: Any, folder: Path, lora: Mapping[str, Any] | None = None) -> Ca
 
 
 def verdicts_of_groups(kind: str, parent: Path) -> tuple[str, str]:
-    """Whether a config's model is cut with tensor = 2 and with expert = 2, or why not.
+    """Whether a model is cut with tensor = 2 and with expert = 2, or why not.
 
-    Asserts the initial weights of a job without groups, and the stock gradients.
+    Asserts the stock gradients, and that slices of experts are read and drawn as a job without groups has them.
     """
     from transformers import AutoConfig, AutoModelForCausalLM
 
     for depth in ({"num_hidden_layers": 4}, {}):
         try:
             with torch.device("meta"):
-                meta = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **depth | SETTINGS.get(kind, {})))
+                meta = AutoModelForCausalLM.from_config(
+                    AutoConfig.for_model(kind, **depth | SETTINGS.get(kind, {}) | EXPERTS.get(kind, {}))
+                )
         except Exception:  # configs raise errors of their own
             continue
         if not (meta.tp_plan.keys() - {"lm_head"} or meta.ep_plan):
@@ -151,31 +155,39 @@ def verdicts_of_groups(kind: str, parent: Path) -> tuple[str, str]:
             break
     else:
         return UNTRIED, UNTRIED
-    with tempfile.TemporaryDirectory(dir=parent) as folder:
-        try:
-            model = saved(compared[0], Path(folder))
-        except ConfigError:
-            return ("refused in any pipeline",) * 2
-        stock = type(meta).from_pretrained(folder)
-        return _verdict(model, stock, Degrees(tensor=2)), _verdict(model, stock, Degrees(expert=2))
-
-
-def _verdict(model: CausalLM, stock: Any, degrees: Degrees) -> str:
+    stock = compared[0]
     try:
-        SlicedLayers(Layers(model, seed=0), model, degrees).compare_with_whole(None)
+        model = LoadedLM(copy.deepcopy(stock), checks_loss=True)
+    except ConfigError:
+        return REFUSED, REFUSED
+    with_tensor, with_expert = (_verdict(model, stock, degrees) for degrees in (Degrees(tensor=2), Degrees(expert=2)))
+    if with_expert == CUT:
+        with tempfile.TemporaryDirectory(dir=parent) as folder:
+            for of_config in (saved(stock, Path(folder)), CausalLM(stock.config)):
+                _assert_last_experts_of_one_worker(of_config)
+    return with_tensor, with_expert
+
+
+def _verdict(model: LoadedLM, stock: Any, degrees: Degrees) -> str:
+    try:
         group = Group(model, degrees)
-        if degrees.expert > 1:
-            drawn = CausalLM(model.whole_model.config)
-            whole = Layers(drawn, seed=0)
-            joined = slices.joined(weights_of(SlicedLayers(whole, drawn, degrees)))
-            torch.testing.assert_close(joined, weights_of(whole), rtol=0, atol=0)
+        group.positions[0].compare_with_whole(None)
     except ConfigError as error:
         return error.remedy.removeprefix(f"{type(stock).__name__} ").partition(";")[0]
-    for stack in group.stacks:
-        for layer in stack:
-            layer.eval()
     batches = token_batches(degrees.round_size, 30)
-    loss, gradients = stock_gradients(stock, batches)
-    trained = {weight.name for weight in group.positions[0].parameter_table.parameters if weight.is_trained}
-    assert_alike(group.run(batches), (loss, {name: gradients[name] for name in trained}), 2e-3)
+    assert_alike(group.run(batches), stock_gradients(stock, batches), 2e-3)
     return CUT
+
+
+def _assert_last_experts_of_one_worker(model: CausalLM) -> None:
+    whole = Layers(model, seed=0)
+    sliced = SlicedLayers(whole, model, Degrees(expert=2))
+    last = sliced.parameter_table.parameters[-1]
+    if last.part is not None:  # some kinds have no experts by default
+        unit = last.uses[0][0]
+        weights = zip(whole.parameter_table.of_unit(unit), whole.initial_weights(unit), strict=True)
+        expected = {weight.name: values for weight, values in weights}
+        for weight, values in zip(
+            sliced.parameter_table.of_unit(last.unit), sliced.initial_weights(last.unit), strict=True
+        ):
+            assert torch.equal(values, weight.part.view_in(expected[weight.name])), weight.name

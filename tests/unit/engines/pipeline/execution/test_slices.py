@@ -6,7 +6,19 @@ from functools import partial
 import pytest
 import torch
 from support.lazy import Lazy, needs
-from support.models.groups import Group, assert_alike, saved, stock_gradients, token_batches, weights_of
+from support.models.architectures import all_kinds
+from support.models.groups import (
+    CUT,
+    REFUSED,
+    UNTRIED,
+    Group,
+    assert_alike,
+    saved,
+    stock_gradients,
+    token_batches,
+    verdicts_of_groups,
+    weights_of,
+)
 from torch import nn
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -27,6 +39,8 @@ transformers, peft = Lazy("transformers"), Lazy("peft")
 with_transformers = needs("hf", "transformers")
 TWO = Degrees(tensor=2)
 VOCABULARY = 37
+PARTS = 8  # of half a minute each
+WRONG_PLANS = ("doge", "inkling_text")  # their blocks fail with the shapes that their tp_plan gives them
 SIZES = {"hidden_size": 32, "intermediate_size": 24, "num_hidden_layers": 2, "num_attention_heads": 4}
 EXPERTS = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 12, "output_router_logits": True}
 KINDS = {
@@ -232,6 +246,28 @@ def test_a_models_own_checkpointing_is_refused():
     stock.activation_checkpointing_enable()
     with pytest.raises(ConfigError, match=r"use training\.activation_checkpointing"):
         Group(LoadedLM(stock, checks_loss=True), TWO).run(token_batches(1, VOCABULARY))
+
+
+@with_transformers
+def test_a_tensor_group_spreads_experts_that_it_does_not_divide():
+    stock = stock_model("qwen3_moe", num_experts=7)
+    batches = token_batches(1, VOCABULARY)
+    group = Group(LoadedLM(copy.deepcopy(stock), checks_loss=True), TWO)
+    assert_alike(group.run(batches), stock_gradients(stock, batches))
+
+
+@with_transformers
+@pytest.mark.slow
+@pytest.mark.draw(2)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_every_causal_model_with_a_plan_has_the_stock_gradients(part, tmp_path):
+    for kind in all_kinds()[part::PARTS]:
+        with_tensor, with_expert = verdicts_of_groups(kind, tmp_path)
+        assert with_expert in (CUT, "lacks an ep_plan", REFUSED, UNTRIED), kind
+        if kind in WRONG_PLANS:
+            assert with_tensor.startswith("when a group cuts it"), kind
+        else:
+            assert with_tensor in (CUT, "lacks a tp_plan", REFUSED, UNTRIED), kind
 
 
 class Gated(nn.Module):
