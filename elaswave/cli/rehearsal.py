@@ -104,7 +104,7 @@ def _try_groups(config: Config) -> None:
     from elaswave.engines.pipeline.models.build import build_model
 
     layers = Layers(build_model(config.model, config.training.seed), seed=config.training.seed)
-    configured_groups(config.optimizer, layers.parameter_table.parameters, optimizer_maker(config.optimizer))
+    configured_groups(config.optimizer, layers.parameter_table, optimizer_maker(config.optimizer))
 
 
 def try_out(config: Config) -> None:

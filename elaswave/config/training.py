@@ -338,7 +338,7 @@ class Training(Section):
         return self
 
 
-OPTIMIZERS = ("adamw", "classp", "ewc", "fields", "sgd")
+OPTIMIZERS = ("adamw", "classp", "ewc", "fields", "muon", "sgd")
 
 
 class Rates(StrEnum):  # after the warm-up
@@ -361,6 +361,8 @@ class ParameterGroup(Section):
     """Peak learning rate of the group."""
     weight_decay: Annotated[float, Field(ge=0)] | None = None
     """Weight decay of the whole group, also of its vectors."""
+    muon: bool | None = None
+    """With `optimizer.name = "muon"`: whether Muon steps the group's matrices, or AdamW."""
 
 
 class Optimizer(Section):
@@ -371,8 +373,8 @@ class Optimizer(Section):
     """
 
     name: str = "adamw"
-    """The optimizer: `adamw`, `sgd`; for continual learning `classp`, `ewc`, `fields` (binary weights); or
-    `module:Class` of any elementwise torch.optim.Optimizer."""
+    """The optimizer: `adamw`, [`muon`](pipeline.md#muon), `sgd`; for continual learning `classp`, `ewc`, `fields`
+    (binary weights); or `module:Class` of a torch.optim.Optimizer."""
     options: dict[str, Option] = Field(default_factory=dict)
     """Further arguments of the optimizer, by their names in its class."""
     schedule: Rates = Rates.COSINE
@@ -398,7 +400,7 @@ class Optimizer(Section):
     eps: Annotated[float, Field(gt=0)] = 1e-8
     """`adamw`: term added to the root of the second moment."""
     weight_decay: Annotated[float, Field(ge=0)] = 0.1
-    """`adamw`: decoupled weight decay."""
+    """`adamw`, `muon`: decoupled weight decay."""
     decay: Decay = Decay.MATRICES
     """Parameters that weight decay applies to: `matrices` (no vectors such as biases) or `all`."""
     groups: tuple[ParameterGroup, ...] = ()

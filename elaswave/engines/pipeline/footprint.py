@@ -7,7 +7,7 @@ import re
 import resource
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -17,7 +17,7 @@ from elaswave.base.degrees import Degrees
 from elaswave.config import Config
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, LayerMemory, weight_bytes
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.status import this_worker
 
@@ -54,10 +54,12 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
         layers = _transformer_layers(config)
     else:
         layers = [LayerMemory()] * profile.num_layers
+    state_bytes, update_rows = _optimizer_sizes(config)
     whole = Footprint(
         profile=profile,
         layers=_with_loss(config, layers),
-        state_bytes=_state_bytes(config),
+        state_bytes=state_bytes,
+        update_rows=update_rows,
         products=tuple(cost - min(profile.costs) - unused[layer] for layer, cost in enumerate(profile.costs)),
         experts_per_token=experts_per_token,
     )
@@ -154,15 +156,21 @@ def _micro_batch_flops(config: Config) -> float:
     return 6 * products * model.sequence_length * config.training.micro_batch_size / config.training.threads
 
 
-def _state_bytes(config: Config) -> int:
-    """Return the bytes of master weight and optimizer state that the configured optimizer keeps per element."""
+def _optimizer_sizes(config: Config) -> tuple[int, int]:
+    """Return the configured optimizer's bytes of master weight and state per element, and the rows of its updates."""
     if config.optimizer.name == "adamw" and not config.optimizer.options:
-        return ADAMW_STATE_BYTES
+        return ADAMW_STATE_BYTES, 1
+    if config.optimizer.name == "muon":  # its momentum takes the place of AdamW's, and travels with the new weights
+        return ADAMW_STATE_BYTES, 2
     from elaswave.engines.pipeline.build import optimizer_maker
     from elaswave.state.zero.schema import discover_unfused
+    from elaswave.state.zero.wholes import discover_whole
 
-    _, schema = discover_unfused(optimizer_maker(config.optimizer), [{}])
-    return schema.element_bytes
+    make = optimizer_maker(config.optimizer)
+    with suppress(NotElastic):
+        return discover_unfused(make, [{}])[1].element_bytes, 1
+    schema = discover_whole(make, {}, 2)
+    return schema.element_bytes, max(2, len(schema.kinds))
 
 
 def _with_loss(config: Config, layers: list[LayerMemory]) -> tuple[LayerMemory, ...]:

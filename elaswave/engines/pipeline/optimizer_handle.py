@@ -96,7 +96,7 @@ class OptimizerHandle:
         elif groups is not None:
             self.rule = self._rule(make, schema.groups_by_choice(table.parameters, groups), schedule)
         else:
-            self.rule = self._rule(make, configured_groups(config.optimizer, table.parameters, make), schedule)
+            self.rule = self._rule(make, configured_groups(config.optimizer, table, make), schedule)
         tiny = tiny_optimizer(self.rule.make, self.rule.groups)
         # An optimizer such as EWC says by `measures` in which steps it needs squared per-sample gradients.
         self.measures: Callable[[int], bool] | None = getattr(tiny, "measures", None)
@@ -265,7 +265,7 @@ def _schedule_given(optimizer: torch.optim.Optimizer, schedule: Schedule | None)
     Raises ConfigError if the optimizer has a scheduler that the script did not pass on.
     """
     if is_scheduler(schedule):
-        return scheduler_copier(schedule, optimizer, torch.optim.Optimizer([torch.zeros(1)], {}))
+        return scheduler_copier(schedule, optimizer)
     if schedule is None and any("initial_lr" in group for group in optimizer.param_groups):
         why = "a scheduler was made for this optimizer; give it as schedule=, it is stepped by the job"
         raise ConfigError("schedule", None, why)

@@ -30,6 +30,7 @@ from elaswave.core.member import Member
 from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.verdict import Divergence, RecomputeReport, Strikes, judge
+from elaswave.engines.pipeline.planner.memory import ROUND_ELEMENTS
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.state.numerics.digests import digest_of_all
 from elaswave.state.zero.interleaved_layout import Layout
@@ -39,7 +40,6 @@ from elaswave.state.zero.stepper import Stepper, Tensors, Update, as_float, step
 
 Rows = Sequence[torch.Tensor]  # flat, for the same elements
 
-ROUND_ELEMENTS = 1 << 26  # that a member steps in a round; this bounds the memory of the messages
 SLACK = 1.05  # a member may get so many times its share of the work, if that saves sending a weight
 DISTANCES = range(3)  # a check has a weight stepped by the members so many places after its stepper
 
@@ -150,7 +150,7 @@ class WholeSteps:
         member = self._member
         world = member.world()
 
-        def results_of(run: _Run) -> dict[str, tuple[str, int]]:
+        def results_of(run: UpdateBuilder) -> dict[str, tuple[str, int]]:
             by_worker = zip(world.members, gather_json(world, run.digests), strict=True)
             return {name: (worker_id, digest) for worker_id, digests in by_worker for name, digest in digests.items()}
 
@@ -172,13 +172,13 @@ class WholeSteps:
         assert verdict is not None
         return Finding(verdict=verdict, subject=Subject.WEIGHTS, step=update.version, parameter=disputed.split("\n")[0])
 
-    def _run(self, optimizer: ShardedOptimizer, update: Update, distance: int | None) -> "_Run":
+    def _run(self, optimizer: ShardedOptimizer, update: Update, distance: int | None) -> "UpdateBuilder":
         """Step all whole weights; in a check, each on the member `distance` places after its stepper."""
         member = self._member
         world = member.world()
 
-        def work(backend_of: Via) -> _Run:
-            run = _Run(optimizer, update, backend_of(world), self._device, is_check=distance is not None)
+        def work(backend_of: Via) -> UpdateBuilder:
+            run = UpdateBuilder(optimizer, update, backend_of(world), self._device, is_check=distance is not None)
             for assignments in self._rounds:
                 run.step_round(
                     [each._replace(stepper=(each.stepper + (distance or 0)) % world.size) for each in assignments]
@@ -198,7 +198,7 @@ class WholeSteps:
         raise run.error or ConfigError("optimizer", f"step {update.version}", next(filter(None, texts)))
 
 
-class _Run:
+class UpdateBuilder:
     """Fills the rows of a shard's `update` with the results of whole steps, which it computes on `device`.
 
     Attributes:

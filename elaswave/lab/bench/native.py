@@ -160,6 +160,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_degrees(parser)
     about = "play pipelines of N stages, with --batches each (without --model: 2 and 8 pipelines of the 7B, with 32)"
     parser.add_argument("--stages", type=int, default=default.stages, metavar="N", help=about)
+    about = "of ElasWave's pipelines; the plain one keeps AdamW"
+    parser.add_argument("--optimizer", choices=("adamw", "muon"), default=default.optimizer, help=about)
     about = "without --model: three jobs with tensor or expert parallelism, in place of the usual ones"
     parser.add_argument("--model-parallel", action="store_true", help=about)
     about = "what backward computes again (default selective)"
@@ -207,6 +209,8 @@ def run(arguments: argparse.Namespace) -> Result:
         in_use = {"level_ms": 1e3 * LEVEL_S, "per_worker_us": 1e6 * PER_WORKER_S}
         figures = {"measured": agreement.measure(), "in playback and simulator": in_use}
         return Result(bench="native", config={}, contenders=summary(figures), compact=True)
+    if arguments.optimizer != "adamw" and arguments.stages == 1:
+        raise ConfigError("--optimizer", arguments.optimizer, "needs --stages")
     speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in ASSUMED})
     setups = [_setup_of(arguments)] if arguments.model else _standard_setups(arguments)
     result = Result(
@@ -236,7 +240,7 @@ def _standard_setups(arguments: argparse.Namespace) -> list[Setup]:
         if getattr(arguments, name) != 1:
             raise ConfigError(_option(name), getattr(arguments, name), "needs --model")
     if (stages := arguments.stages) != 1:
-        pipeline = replace(PIPELINE, stages=stages, copies=arguments.copies)
+        pipeline = replace(PIPELINE, stages=stages, copies=arguments.copies, optimizer=arguments.optimizer)
         return [_checked_pipeline(replace(pipeline, workers=stages * replicas)) for replicas in PIPELINE_REPLICAS]
     has_transformers = find_spec("transformers") is not None
     setups = MODEL_PARALLEL if arguments.model_parallel else STANDARD
@@ -261,6 +265,7 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
         has_trainer=arguments.trainer,
         copies=arguments.copies,
         stages=arguments.stages,
+        optimizer=arguments.optimizer,
         **counts,
         **degrees_of(arguments, arguments.workers, "--workers"),
     )

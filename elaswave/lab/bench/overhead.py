@@ -86,6 +86,7 @@ CONTENDERS = tuple(
 IN_GROUPS = (*OURS["tensor parallel"], *RIVALS["tensor parallel"])
 USUAL = [name for name in CONTENDERS if not name.endswith(fine_tuning.MODELS) and name not in IN_GROUPS]
 """The contenders that run by default. The others download a model, or need heads that the workers divide."""
+WITH_MUON = (*OURS["pipeline"], ONE_F_ONE_B, TUNED + ONE_F_ONE_B)
 _PLAIN = [name for name in USUAL if not name.startswith(TUNED)]
 IN_PARTS = [name for name in _PLAIN if name in (EXACT, FAST, DDP) or name.endswith(tuple(LOOPS))]
 """Contenders that report how long the parts of their steps take."""
@@ -131,6 +132,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--steps", type=int_at_least(1), default=2, help="steps per block (default 2)")
     add("--contenders", nargs="+", choices=CONTENDERS, metavar="NAME", help=", ".join(CONTENDERS))
     add("--parts", action="store_true", help="tell what the parts of a step take, of ElasWave and of DDP")
+    add("--muon", action="store_true", help="compare pipelines with Muon: ours, and torch's with torch's Muon")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 6 layers of width 256)")
 
 
@@ -143,7 +145,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 def run(arguments: argparse.Namespace) -> Result:
     """Time the healthy steps of the chosen contenders in turns, and return their times, memory and targets."""
-    base = workload(arguments.config)
+    base = workload(arguments.config, *["--optimizer.name=muon"] * arguments.muon)
     if base.micro_batches % arguments.workers:
         why = f"must divide the {base.micro_batches} micro-batches of a step evenly"
         raise ConfigError("--workers", arguments.workers, why)
@@ -154,7 +156,9 @@ def run(arguments: argparse.Namespace) -> Result:
     for name in {*absent} & {*(arguments.contenders or ())}:
         raise ConfigError("--contenders", name, "is not installed: pip install '.[bench]', or name the others")
     usual = IN_PARTS if arguments.parts else [name for name in USUAL if name not in absent]
-    names = arguments.contenders or usual
+    names = arguments.contenders or (WITH_MUON if arguments.muon else usual)
+    if base.optimizer.name == "muon" and not {*names} <= {*WITH_MUON}:
+        raise ConfigError("--contenders", names, f"only these have Muon: {', '.join(WITH_MUON)}")
     contenders = {name: contender(name, base, arguments.workers, stages, in_parts=arguments.parts) for name in names}
     result = partial(_result, arguments, base, () if arguments.contenders else absent)
     return result(
@@ -226,9 +230,9 @@ def _with_bytes_per_parameter(measured: Measured, base: Config, workers: int) ->
     return completed
 
 
-def workload(path: str | None) -> Config:
+def workload(path: str | None, *settings: str) -> Config:
     model = [] if path is not None else ["--model.layers", "6", "--model.width", "256"]
-    return load(path, [*model, *COMMON])
+    return load(path, [*model, *COMMON, *settings])
 
 
 def contender(name: str, base: Config, workers: int, stages: int, *, in_parts: bool) -> Contender:

@@ -71,6 +71,8 @@ def _kind_and_flops(name: str, arguments: Sequence[Any]) -> tuple[Kind, float]:
     """Return the kind of a kernel and its floating-point operations, which count only for products and attention."""
     if name in ("mm", "bmm", "_grouped_mm"):
         return Kind.PRODUCT, 2.0 * arguments[0].numel() * arguments[1].shape[-1]
+    if name in ("addmm", "baddbmm"):
+        return _kind_and_flops("mm", arguments[1:])
     if "flash_attention" in name:  # causal, so of half of all pairs; backward has five products, forward two
         is_backward = name.endswith("backward")
         query, key = arguments[1:3] if is_backward else arguments[:2]

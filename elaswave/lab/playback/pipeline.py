@@ -106,6 +106,7 @@ def _record_stage(setup: Setup, numerics: str, rank: int, header: Sequence[int])
         "parallelism.stages": setup.stages,
         "parallelism.tensor": setup.tp,
         "parallelism.expert": setup.ep,
+        "optimizer.name": setup.optimizer,
         "snapshot.copies": setup.copies,
         "snapshot.scrub_steps": STEPS - 1,  # the played step is one of those that scrub
         "elasticity.collectives": "nccl",

@@ -73,6 +73,7 @@ class Setup:
         is_sharded: FSDP2 shards the model; else every worker has the whole model.
         has_trainer: the loop is that of transformers' Trainer; else the script's own.
         stages: above 1, the workers form pipelines of so many stages, and `batches` are each worker's micro-batches.
+        optimizer: the `optimizer.name` of ElasWave's pipeline; the plain one has AdamW.
         rank: that of the worker whose trace is played.
     """
 
@@ -90,6 +91,7 @@ class Setup:
     cp: int = 1
     ep: int = 1
     stages: int = 1
+    optimizer: str = "adamw"
     rank: int = 0
 
     @property

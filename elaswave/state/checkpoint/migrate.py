@@ -123,6 +123,8 @@ def _update_settings(values: Stored) -> None:
         config.get(section, {}).pop(key, None)
     for section, defaults in FORMER_DEFAULTS.items():
         config[section] = defaults | config.get(section, {})
+    for group in config.get("optimizer", {}).get("groups", ()):
+        group.setdefault("muon", None)
 
 
 REMOVED_SETTINGS = (("data", "legacy"), ("snapshot", "mode"))

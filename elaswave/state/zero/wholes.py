@@ -133,7 +133,7 @@ def _discover_by_group(
             schema = None if number in known_whole else _elementwise_schema(make_one, options)
             if schema is None:
                 all_dims = sorted({len(whole.shape) for whole in wholes if whole.group == number} or {2})
-                schema, *others = (_discover_whole(make_one, options, dims) for dims in all_dims)
+                schema, *others = (discover_whole(make_one, options, dims) for dims in all_dims)
                 dims_by_group[number] = all_dims[-1]
                 if any(other != schema for other in others):
                     why = f"keeps other state for weights of {all_dims} dimensions; give each kind a group of its own"
@@ -149,7 +149,7 @@ def _elementwise_schema(make: MakeOptimizer, options: Mapping[str, Any]) -> Sche
         return None
 
 
-def _discover_whole(make: MakeOptimizer, options: Mapping[str, Any], dims: int) -> Schema:
+def discover_whole(make: MakeOptimizer, options: Mapping[str, Any], dims: int) -> Schema:
     """Find the schema of a group of whole weights; raise ConfigError unless each of them can be stepped alone."""
     shapes = [trial_shape(dims), trial_shape(dims), tuple(size + 1 for size in trial_shape(dims))]
     together = Trial(make, [options], shapes, CPU)

@@ -35,7 +35,8 @@ class StageLayers(nn.Module):
         """Build the layers of this stage, with the initial weights that all contenders start from."""
         super().__init__()
         bounds = cut(workload.layers.profile().costs, [1] * workload.config.parallelism.stages)
-        self.stack = build_layers(workload.layers, range(bounds[stage], bounds[stage + 1]))
+        self.numbers = range(bounds[stage], bounds[stage + 1])
+        self.stack = build_layers(workload.layers, self.numbers)
         workload.key_dropouts(self)
         self._workload = workload
         self._step = 0
@@ -66,7 +67,7 @@ def torch_pipeline(config: Config, rank: int, world: int) -> Iterator[StepFigure
     micro_batches = workload.share(replica, replicas)
     layers = StageLayers(workload, stage)
     parameters = list(layers.parameters())
-    optimizer = workload.optimizer(layers, fused=True)
+    optimizers = _optimizers(workload, layers)
     module = accumulating_ddp(layers, mesh.get_group("replicas")) if replicas > 1 else layers
     schedule = Schedule1F1B(
         PipelineStage(module, stage, stages, CPU, group=mesh.get_group("stages"), **_examples(config, stage)),
@@ -75,7 +76,7 @@ def torch_pipeline(config: Config, rank: int, world: int) -> Iterator[StepFigure
         scale_grads=False,
     )
     for step in count(1):
-        optimizer.zero_grad(set_to_none=replicas == 1)
+        layers.zero_grad(set_to_none=replicas == 1)
         layers.begin_step(step, micro_batches)
         batches = (workload.batch(step, number) for number in micro_batches)
         inputs, targets = map(torch.cat, zip(*batches, strict=True))
@@ -86,8 +87,24 @@ def torch_pipeline(config: Config, rank: int, world: int) -> Iterator[StepFigure
             squares = get_total_norm([p.grad for p in parameters if p.grad is not None], foreach=True).square()
             dist.all_reduce(squares, group=mesh.get_group("stages"))
             clip_grads_with_norm_(parameters, clip_norm, squares.sqrt(), foreach=True)
-        optimizer.step()
+        for optimizer in optimizers:
+            optimizer.step()
         yield {"loss": math.fsum(loss.item() for loss in losses) if is_last else None}
+
+
+def _optimizers(workload: Workload, layers: StageLayers) -> list[torch.optim.Optimizer]:
+    """Return a stage's fused AdamW; if the config names Muon, also torch's for the matrices of the blocks."""
+    if workload.config.optimizer.name != "muon":
+        return [workload.optimizer(layers, fused=True)]
+    blocks = [
+        layer for n, layer in zip(layers.numbers, layers.stack, strict=True) if 0 < n < workload.layers.num_layers - 1
+    ]
+    matrices = [weight for block in blocks for weight in block.parameters() if weight.dim() == 2]
+    settings = workload.adamw
+    muon = torch.optim.Muon(
+        [{"params": matrices}], settings["lr"], settings["weight_decay"], adjust_lr_fn="match_rms_adamw"
+    )
+    return [muon, torch.optim.AdamW([p for p in layers.parameters() if p not in {*matrices}], **settings, fused=True)]
 
 
 def _examples(config: Config, stage: int) -> dict[str, Any]:

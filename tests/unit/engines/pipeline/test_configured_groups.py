@@ -80,7 +80,7 @@ def test_groups_with_warm_up_stable_and_decay_follow_plain_torch():
         ({"name": "torch.optim:Rprop", "groups": [{"names": ["*"], "weight_decay": 0.1}]}, "has no such option"),
         ({"groups": [{"names": []}]}, "groups.0.names"),
         ({"groups": [{"names": "0.*"}]}, "groups.0.names"),
-        ({"groups": [{"names": ["*"], "decay": 0}]}, "known here: lr, names, weight_decay"),
+        ({"groups": [{"names": ["*"], "decay": 0}]}, "known here: lr, muon, names, weight_decay"),
     ],
 )
 def test_a_group_that_would_have_no_effect_is_refused(optimizer: dict, message: str):

@@ -14,6 +14,7 @@ from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.tracing import traced_layers
 from elaswave.engines.pipeline.footprint import check_size, footprint_of, refusing_lack_of_memory
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.planner.memory import worker_memory
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.status import this_worker
 
@@ -61,6 +62,18 @@ def test_layers_that_take_no_tokens_are_sized_without_activations(capfd):
 )
 def test_the_state_is_that_of_the_optimizer(optimizer, state_bytes):
     assert footprint_of(from_mapping({"optimizer": optimizer})).state_bytes == state_bytes
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
+@pytest.mark.parametrize(("name", "state_bytes"), [("muon", 12), ("torch.optim:Muon", 8)])
+def test_whole_weights_add_to_the_memory_of_the_update(name, state_bytes):
+    def needed(optimizer):
+        config = from_mapping({"optimizer": optimizer})
+        return worker_memory(config, footprint_of(config), [0], 0, 1000, [1000], (), is_on_cpu=False)
+
+    memory = needed({"name": name})
+    assert (memory.shard, memory.snapshots) == (1000 * state_bytes, 1000 * (state_bytes + 8))
+    assert memory.passes >= needed({}).passes + 8000
 
 
 def check_on_a_host_of_a_terabyte(monkeypatch, model, *, addresses=None, is_on_cpu=True, **sections) -> None:
