@@ -49,7 +49,9 @@ class Joiner:
 
     def await_room(self):
         layers = SimpleNamespace(profile=lambda: PROFILE, num_layers=2)
-        join_memory.await_room(self.member, self, layers, SimpleNamespace(element_bytes=12))
+        join_memory.await_room(
+            self.member, self, layers, SimpleNamespace(schema=SimpleNamespace(element_bytes=12), num_rows=1)
+        )
         return self.pauses
 
 
