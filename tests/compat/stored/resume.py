@@ -70,6 +70,7 @@ LOOPS = {
     "documents_1e123c04": "documents/job.toml",
     "best_7b0e9412": "own_best.py",
     "blend_7b0e9412": "blend/job.toml",
+    "steered_471cb09e": "blend/steered.toml",
 }
 """Stored checkpoints of step 6, and the scripts that made them; `loop` is of 29bf59d."""
 UNEDITED = {"plain_accelerate.py", "ranks_accelerate.py", "ranks_lightning.py"}
