@@ -180,7 +180,8 @@ def _resume_override(config: Config) -> tuple[str, ...]:
     folder = folders.resolve(config.checkpoint.resume, damage=report_damage)
     manifest = read_manifest(folder)
     check_manifest(manifest, config, folder)  # workers warn of what may differ
-    say(f"resuming after step {manifest.step} of {config.training.steps}, from {short_path(folder)}")
+    last_step = config.last_step(manifest.step, manifest.place.samples)
+    say(f"resuming after step {manifest.step} of {last_step}, from {short_path(folder)}")
     return (f"--checkpoint.resume={folder}",)
 
 
