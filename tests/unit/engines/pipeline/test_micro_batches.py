@@ -20,6 +20,9 @@ class Noisy:
     def sample(self, index):
         return index + torch.rand(3)
 
+    def identity(self):
+        return "noisy"
+
 
 class Batched(Noisy):
     def batch(self, ids):

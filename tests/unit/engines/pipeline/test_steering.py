@@ -14,6 +14,7 @@ import elaswave as ew
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.run.events import Kind, Recorder
+from elaswave.state.checkpoint.export import export_universal
 from elaswave.train import train
 
 pytestmark = pytest.mark.usefixtures("torch_as_before")
@@ -77,6 +78,14 @@ def test_length_and_schedule_in_tokens_hold_across_another_batch():
     tokens = [16, 32, *range(48, 161, 8)]
     assert rates == pytest.approx({count: 0.5 * min(count / 32, 1, (160 - count) / 80) for count in tokens})
     assert of_steps(run("third", "second", training=training, optimizer=optimizer), "step") == []
+
+
+def test_a_universal_checkpoint_goes_on_behind_its_samples_with_another_batch():
+    run("first")
+    export_universal(Path("first/step-00000002"), Path("universal"))
+    training = {"train_batch_size": 6, "steps": 3}
+    own, universal = (run(f"from_{name}", name, training=training) for name in ("first", "universal"))
+    assert of_steps(universal, "samples", "loss") == of_steps(own, "samples", "loss") == [(14, pytest.approx(5.5, 0.1))]
 
 
 SCHEDULER = {"scheduler": "torch.optim.lr_scheduler:ExponentialLR", "scheduler_options": {"gamma": 0.5}}
