@@ -74,7 +74,7 @@ def check_recipe(folder: Path, programs: Path, seed: int) -> None:
 
 if __name__ == "__main__":
     drawn = int(sys.argv[2]) if sys.argv[2:] else random.randrange(10**6)
-    print(f"seed {drawn}", flush=True)
+    sys.stdout.write(f"seed {drawn}\n")
     with tempfile.TemporaryDirectory() as temporary:
         check_recipe(Path(temporary), Path(sys.argv[1]).absolute(), drawn)
-    print("right: with kills, the recipe has the digests that it has without")
+    sys.stdout.write("right: with kills, the recipe has the digests that it has without\n")
