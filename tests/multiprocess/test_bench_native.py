@@ -143,3 +143,20 @@ def test_a_pipeline_pays_for_its_holders_steps_on_the_bus_and_on_the_network(cap
     assert exact["python_calls"] > exact["launches"] > plain["launches"]
     assert exact["host_waits"] >= 3, "for each message"
     assert any(note.startswith("Left out") for note in result["notes"])
+
+
+@pytest.mark.slow
+def test_the_groups_of_a_pipeline_exchange_and_compute_what_those_of_a_plain_one_do(capsys: pytest.CaptureFixture[str]):
+    """Each stage is a group on a host of its own. All but products and the links within a host is as good as free."""
+    pytest.importorskip("transformers")
+    job = "--model tiny-experts --stages 2 --tp 2 --ep 2 --workers 4 --per-node 2 --batches 3 --batch-size 1"
+    slow = "--nvlink 10K --product-flops 10M"
+    result = bench(capsys, f"{job} {slow} --sequence-length 512 --recompute none --copies 1 --numerics exact")
+    plain, exact = (figures(result, f"tiny-experts on 2x1, tp 2, ep 2: {name}") for name in ("1F1B", "exact"))
+    weights = 3 * 256 * 256 / 2 + 2 * 3 * 256 * 512 / 2 + (8 + 768) * 256 / 2  # that a token meets in the last stage
+    products_ms = 3 * 6 * 512 * weights / 1e4
+    assert [plain["kernels_ms"], exact["kernels_ms"]] == pytest.approx([products_ms] * 2, rel=0.02)
+    half_activation = 512 * 256
+    exchanges_ms = 3 * (4 + 4 + 2) * half_activation / 10  # around attention, experts and head
+    assert plain["step_ms"] > products_ms + exchanges_ms
+    assert exact["step_ms"] == pytest.approx(plain["step_ms"], rel=0.1)

@@ -92,7 +92,7 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     _make_up_headers(setup, header, told)
     _record_messages()
     _wrap(Exchange, "shift_among_mates", _shift_among_mirrors)
-    replace(torch.Tensor, "bincount", _count_evenly)
+    _wrap(torch.Tensor, "bincount", _count_evenly)
     return told
 
 
@@ -115,8 +115,10 @@ def _shift_among_mirrors(
         received.copy_(sent)
 
 
-def _count_evenly(choices: torch.Tensor, minlength: int) -> torch.Tensor:
-    """Count a router's choices as if it were perfectly balanced; a recorded device has no values."""
+def _count_evenly(choices: torch.Tensor, original: Callable[..., torch.Tensor], minlength: int) -> torch.Tensor:
+    """Count a router's choices as if it were perfectly balanced, if they are the zeros of the recorded device."""
+    if choices.any():
+        return original(choices, minlength=minlength)
     return torch.full([minlength], len(choices) // minlength, device=choices.device)
 
 
