@@ -48,6 +48,8 @@ def test_seeds_go_through_all_that_a_job_can_be() -> None:
         assert {case.model for case in mine} == {*grid.models}
         assert len({case.config.training.precision for case in mine}) == 2
     assert {(grid.degrees.tensor, grid.degrees.expert) for grid in GRIDS} == {(1, 1), (2, 1), (1, 2)}
+    with_muon = {case.grid.degrees.group_size for case in cases[:20] if case.config.optimizer.name == "muon"}
+    assert with_muon == {1, 2}
     parallel = [case.config.parallelism for case in cases]
     assert len({settings.schedule for settings in parallel}) == 3
     assert {settings.fluid for settings in parallel} == {True, False}

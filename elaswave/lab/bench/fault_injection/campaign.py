@@ -24,6 +24,7 @@ STEPS = 24
 RUN_TIMEOUT_S = 300.0
 SUSPICION_S = 2.0
 STANDBYS = (0, 2, 2, 0, 0)  # by seed; no other choice has a period of five, so all of them are made with and without
+OPTIMIZERS = ("adamw", "adamw", "adamw", "muon")  # of pipelines, by seed
 LOOPS = {"sharded": "FSDP2", "loop": "own loop"}
 MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
     "gpt": {},
@@ -86,7 +87,8 @@ class Case:
     @property
     def identity(self) -> tuple[object, ...]:
         """The settings that decide the result; cases with the same identity share a reference run."""
-        return self.model, self.config.training.precision, self.grid.program, self.grid.degrees
+        config = self.config
+        return self.model, config.training.precision, config.optimizer.name, self.grid.program, self.grid.degrees
 
     def __str__(self) -> str:
         """Describe the case in one line: its layout of workers, its model, and the settings that were drawn."""
@@ -94,7 +96,7 @@ class Case:
         if self.grid.loop:
             return ", ".join([*features, str(self.config.elasticity.transport)])
         parallelism = self.config.parallelism
-        features += [str(self.config.training.precision), f"ZeRO {parallelism.zero_layout}"]
+        features += [str(self.config.training.precision), self.config.optimizer.name, f"ZeRO {parallelism.zero_layout}"]
         features += [str(parallelism.schedule)] if parallelism.stages > 1 else []
         features += [f"{parallelism.virtual_stages} chunks per stage"] if parallelism.virtual_stages > 1 else []
         features += ["fluid"] if parallelism.fluid else []
@@ -110,7 +112,8 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
     grid = GRIDS[grid_index]
     model = grid.models[(round_number + grid_index) % len(grid.models)]
     rng = random.Random(f"settings {seed}")
-    settings = _shared_settings(model, list(Precision)[round_number % len(Precision)], steps, grid.degrees)
+    optimizer = OPTIMIZERS[0 if grid.loop else seed % len(OPTIMIZERS)]
+    settings = _shared_settings(model, list(Precision)[round_number % len(Precision)], steps, grid.degrees, optimizer)
     settings["training"]["activation_checkpointing"] = rng.random() < 0.3
     settings["parallelism"] |= {
         "stages": grid.stages,
@@ -136,10 +139,13 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
 def reference_config(case: Case) -> Config:
     """Return the config of the case's training by one worker or group, without settings that must not change a bit."""
     training = case.config.training
-    return from_mapping(_shared_settings(case.model, training.precision, training.steps, case.grid.degrees))
+    optimizer = case.config.optimizer.name
+    return from_mapping(_shared_settings(case.model, training.precision, training.steps, case.grid.degrees, optimizer))
 
 
-def _shared_settings(model: str, precision: Precision, steps: int, degrees: Degrees) -> dict[str, dict[str, Any]]:
+def _shared_settings(
+    model: str, precision: Precision, steps: int, degrees: Degrees, optimizer: str
+) -> dict[str, dict[str, Any]]:
     """Return the settings, by section, that a run with faults shares with its reference run."""
     of_model = {**MODELS, **WITH_EXPERTS}[model]
     return {
@@ -147,7 +153,7 @@ def _shared_settings(model: str, precision: Precision, steps: int, degrees: Degr
         "data": dict(of_model.get("data", {})),
         "parallelism": asdict(degrees),
         "training": {"steps": steps, "train_batch_size": 16, "micro_batch_size": 2, "precision": precision},
-        "optimizer": {"warmup_steps": 2},
+        "optimizer": {"name": optimizer, "warmup_steps": 2},
         # workers that are held for the sake of the schedule must not be taken for hung
         "elasticity": {
             "collective_timeout_s": 120,
