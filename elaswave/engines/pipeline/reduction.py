@@ -83,6 +83,8 @@ def reduce_shard(
 
 def _block_on_device(backend: Carrying) -> int:
     """Return how many elements of each member are reduced at once: few if they pass through the host's buffers."""
+    if backend.size == 1:  # as for experts without a replica; small blocks would keep the device waiting for launches
+        return stepper.DEVICE_BLOCK
     return backend.block_elements if isinstance(backend, TorchGroup) else block_elements(backend.size)
 
 
