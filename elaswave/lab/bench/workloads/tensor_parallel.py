@@ -1,7 +1,7 @@
 """torch's own tensor parallelism as a rival: DTensor over gloo, set up to do well.
 
 Queries, keys and values stay one product, and AdamW and clipping work on the local tensors, past DTensor's dispatch.
-Sequence parallelism is left out: gloo's reduce-scatter is an all-reduce, so that its steps take a quarter longer.
+Sequence parallelism is left out, as its steps took longer over gloo.
 """
 
 from collections.abc import Iterator
