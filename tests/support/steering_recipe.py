@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -54,7 +55,7 @@ def run_recipe(folder: Path, programs: Path, seed: int | None = None) -> list[di
         timeout=400,
     )
     assert done.returncode == 0, done.stdout
-    assert re.search(r"ok: every sample was trained once \(\d+ steps, after 1 earlier run\)", done.stdout), done.stdout
+    assert re.search(r"ok: every sample was trained once \(12 steps.*, after 1 earlier run\)", done.stdout), done.stdout
     return [_steps_of(run) for run in sorted(folder.glob("runs/*-run"))]
 
 
@@ -65,11 +66,13 @@ def _steps_of(run: Path) -> dict[int, tuple[str, str | None]]:
 
 
 def check_recipe(folder: Path, programs: Path, seed: int) -> None:
-    first, trunk, cooldown = healthy = run_recipe(folder / "healthy", programs)
+    with ThreadPoolExecutor() as threads:
+        healthy, killed = threads.map(run_recipe, (folder / "healthy", folder / "killed"), 2 * [programs], (None, seed))
+    first, trunk, cooldown = healthy
     assert [(min(steps), max(steps)) for steps in healthy] == [(1, 20), (21, 49), (21, 32)]
     assert "not finite" in [skipped for _, skipped in first.values()]
     assert cooldown[32] != trunk[32]
-    assert run_recipe(folder / "killed", programs, seed) == healthy
+    assert killed == healthy
 
 
 if __name__ == "__main__":
