@@ -41,7 +41,7 @@ from elaswave.launch.worker import arrival, exit_report, successor
 from elaswave.launch.worker.exit_report import exit_status_of, report_of
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Error, Left, Metrics, PassFields, Span
-from elaswave.run.events import Phase, Recorder, Severity, StepPart
+from elaswave.run.events import Phase, Recorder, Severity, StepPart, as_fields
 from elaswave.run.run_folder import mark_begun
 from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import threads
@@ -338,7 +338,7 @@ class Member(MemberCore):
     def log_values(self, values: Mapping[str, float]) -> None:
         """Record a script's numbers for the step that it is attempting, or else for the last committed one."""
         step = self.finish_line.attempted_step or self.step
-        self.recorder.emit(Metrics, step=step, values=values)
+        self.recorder.emit(Metrics, step=step, **as_fields(values))
         self.body.note_logged(step, values)
 
     def _on_view(self, view: View) -> None:

@@ -17,11 +17,10 @@ from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
 from elaswave.run.event_reading import RawEvent, as_number
-from elaswave.run.events import Kind
+from elaswave.run.events import LOGGED, Kind, logged_in
 
 Values = dict[str, Any]
 TRAIN_GROUP = "train/"
-SCRIPT_GROUP = "logged/"
 COMMIT_FIELDS = ("loss", "norm", "lr", "step_s", "energy_j", "samples", "total_tokens")
 TRAIN_NAMES = {*COMMIT_FIELDS, "tokens_per_s", "skipped", "main_loss", "router_loss", "z_loss", "adapter_loss"}
 HELD_OUT_FIELDS = ("loss", "perplexity", "accuracy")
@@ -45,7 +44,7 @@ def points_of(event: RawEvent) -> Values:
         case Kind.RECOVERY if event["lost"]:
             group, values = "recovery/", {f"{name}_s": seconds for name, seconds in event["phases_s"].items()}
         case Kind.METRICS:
-            group, values = SCRIPT_GROUP, event["values"]
+            group, values = LOGGED, logged_in(event)
         case _:
             return {}
     return {group + name: value for name, value in values.items() if value is not None}
@@ -117,7 +116,7 @@ class LoggerSink(Tracker):
 
 def _short_name(name: str) -> str:
     """Return a curve's name for loggers: the job's and the script's numbers have no group, unless they would clash."""
-    of_script = name.removeprefix(SCRIPT_GROUP)
+    of_script = name.removeprefix(LOGGED)
     return name.removeprefix(TRAIN_GROUP) if of_script == name or of_script in TRAIN_NAMES else of_script
 
 

@@ -602,10 +602,9 @@ class Variables(Event):
 
 @event(Kind.METRICS)
 class Metrics(Event):
-    """The script has logged numbers."""
+    """Numbers logged by the script, each under its own name. A name such as `t` or `step` gets the prefix `logged/`."""
 
     step: int
-    values: Mapping[str, float]
 
 
 @event(Kind.HELD_OUT)

@@ -125,6 +125,20 @@ class Sink(Protocol):
     def close(self) -> None: ...
 
 
+LOGGED = "logged/"
+COMMON_FIELDS = frozenset({"t", "kind", "step", "rank", "worker_id", "pid"})
+
+
+def as_fields(logged: Mapping[str, float]) -> dict[str, Any]:
+    """Return a script's numbers as fields of the event `metrics`, where they replace none of ours."""
+    return {LOGGED * (name in COMMON_FIELDS or name.startswith(LOGGED)) + name: logged[name] for name in logged}
+
+
+def logged_in(event: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the numbers of an event `metrics` by the names that the script has given them."""
+    return {name.removeprefix(LOGGED): value for name, value in event.items() if name not in COMMON_FIELDS}
+
+
 class Recorder:
     """Adds the time and `identity`, such as rank and process id, to events, and passes them to the sinks in order."""
 
@@ -155,7 +169,7 @@ class Recorder:
         while self._deferred:
             self._deferred.pop(0)()
 
-    def emit(self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> Mapping[str, Any]:
+    def emit(self, kind: Callable[P, TypedEvent], /, *_: P.args, **fields: P.kwargs) -> Mapping[str, Any]:
         """Record and return an event; `kind` is its class in `event_fields`, by which `fields` are type-checked."""
         name = cast(type[TypedEvent], kind).kind
         if name is not Kind.SPAN:
@@ -165,7 +179,7 @@ class Recorder:
             sink.emit(event)
         return event
 
-    def track(self, kind: Kind, **fields: Any) -> None:
+    def track(self, kind: Kind, /, **fields: Any) -> None:
         """Tell only the trackers something that this worker doesn't record; `reports.trackers` lists what they need."""
         for tracker in self._trackers:
             tracker.emit({"t": self.clock.wall(), "kind": str(kind), **fields})

@@ -33,7 +33,7 @@ from elaswave.launch.mailbox import MainWork
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.event_reading import as_number
-from elaswave.run.events import Kind
+from elaswave.run.events import Kind, as_fields
 from elaswave.script.variables.losses import ALL, LACKED, Loss, Suspects, refuse
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import states
@@ -234,7 +234,7 @@ class ScriptBody(ScriptEnd):
         reports, suspects, losses = zip(*rows, strict=True)
         self._logged = []
         for step, values in summaries["logged"]:
-            member.recorder.track(Kind.METRICS, step=step, values=values)
+            member.recorder.track(Kind.METRICS, step=step, **as_fields(values))
         of_main.learn(reports[member.world().members.index(main_id(member))])
         self._note(met=member.step)
         self._has_collected_ahead = False

@@ -10,6 +10,7 @@ from elaswave.base.background_writes import background
 from elaswave.config import ENDLESS, LOOP_MODEL_NAME, Numerics
 from elaswave.core.member import Member
 from elaswave.run.event_fields import Ballot, Commit, CommitFields, Metrics, RecheckFields, SizeFields, SnapshotFields
+from elaswave.run.events import as_fields
 from elaswave.run.run_folder import CONFIG_FILE, write_config
 from elaswave.script.data.epochs import Epochs
 from elaswave.script.loop.data import LoopData
@@ -122,7 +123,7 @@ class Reports:
                     digest=f"{weight_digests.total:016x}" if is_exact else None
                 )  # fast sums give other bits in every run
             if logged:
-                member.recorder.emit(Metrics, step=step.number, values=logged)
+                member.recorder.emit(Metrics, step=step.number, **as_fields(logged))
 
         when_counted(write_events)
         if not is_exact or weight_digests.are_known:

@@ -54,7 +54,7 @@ def test_a_dashboard_is_opened_where_there_is_something_to_tell():
     assert not made
     recorder.track(Kind.VIEW, step=1, is_oldest=True)
     commit(recorder, 2)
-    recorder.emit(Metrics, step=2, values={"accuracy": 0.9})
+    recorder.emit(Metrics, step=2, accuracy=0.9)
     recorder.close()
     assert made[0].rows == [(2, {"loss": 0.5, "lr": 0.1}), (2, {"accuracy": 0.9})]
     assert made[0].finished
@@ -92,7 +92,7 @@ def logged(**values):
     return dashboard.rows, events[0]
 
 
-@pytest.mark.parametrize("name", ["t", "kind", "step", "rank", "worker_id", "pid", "values", "self"])
+@pytest.mark.parametrize("name", ["t", "kind", "step", "rank", "worker_id", "pid", "logged/t", "self"])
 def test_a_metric_may_have_any_name(name):
     rows, event = logged(**{name: 8})
     assert rows == [(3, {name: 8})]
@@ -106,7 +106,7 @@ def test_a_metric_shares_no_curve_with_a_number_of_the_job():
 
 @pytest.mark.parametrize("value", [torch.tensor(0.5, requires_grad=True), torch.tensor([0.5]), np.float32(0.5)])
 def test_a_logged_tensor_is_a_number(value):
-    assert json.dumps(logged(accuracy=value)[1]["values"]) == '{"accuracy": 0.5}'
+    assert json.dumps(logged(accuracy=value)[1]["accuracy"]) == "0.5"
 
 
 def test_a_tensor_of_several_numbers_is_refused():

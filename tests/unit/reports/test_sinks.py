@@ -23,7 +23,7 @@ def test_tensorboard_has_every_step_once_wherever_its_writer_has_died(last_writt
     def events(steps):
         for step in steps:
             yield {"t": 1.0, "kind": "step_committed", "step": step, "loss": 0.5}
-            yield {"t": 1.0, "kind": "metrics", "step": step, "values": {"accuracy": 0.5, "text": "no number"}}
+            yield {"t": 1.0, "kind": "metrics", "step": step, "accuracy": 0.5, "text": "no number"}
 
     def view(step, *, is_oldest):
         return {"kind": "view", "step": step, "is_oldest": is_oldest}
