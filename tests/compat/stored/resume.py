@@ -72,6 +72,7 @@ LOOPS = {
     "blend_7b0e9412": "blend/job.toml",
     "steered_471cb09e": "blend/steered.toml",
     "muon_05ba0b39": "muon/job.toml",
+    "groups_28809884": "groups/job.toml",
 }
 """Stored checkpoints of step 6, and the scripts that made them; `loop` is of 29bf59d."""
 UNEDITED = {"plain_accelerate.py", "ranks_accelerate.py", "ranks_lightning.py"}
