@@ -145,7 +145,10 @@ PIPELINE_METHOD = (
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     default = Setup(model="", workers=8)
     parser.add_argument(
-        "--model", choices=SHAPES, help="a Llama, or Mixtral or Qwen3 with experts (default: five usual jobs)"
+        "--model",
+        choices=SHAPES,
+        metavar="NAME",
+        help="a Llama, or Mixtral or Qwen3 with experts: %(choices)s (default: five usual jobs)",
     )
     for name, about in (
         ("workers", "each with a GPU"),

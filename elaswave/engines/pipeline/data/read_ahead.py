@@ -8,12 +8,12 @@ meanwhile, or be changed by the script before each step. Neither can be ruled ou
 """
 
 import threading
-import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from elaswave.base.clock import SYSTEM
 from elaswave.base.log import warn_once, worker_log
 from elaswave.engines.pipeline.data.microbatch import SampleIds
 
@@ -35,7 +35,7 @@ class ReadAhead:
         self._is_on = getattr(dataset, "repeatable", False)
         self._reads: dict[tuple[Read[Any], Sequence[int], int | None], Future[Any]] = {}
         self._lock = threading.Lock()
-        self._began_s = time.monotonic()
+        self._began_s = SYSTEM.monotonic()
         self._waited_s = 0.0
 
     def take(self, read: Read[T], ids: Sequence[int]) -> T:
@@ -50,16 +50,16 @@ class ReadAhead:
 
     def _read(self, read: Read[T], ids: Sequence[int]) -> T:
         with self._lock:
-            began_s = time.monotonic()
+            began_s = SYSTEM.monotonic()
             result = read(ids)
-            self._waited_s += time.monotonic() - began_s
+            self._waited_s += SYSTEM.monotonic() - began_s
         return result
 
     @contextmanager
     def reading(self, wanted: Iterable[tuple[Read[Any], SampleIds]]) -> Generator[None]:
         """Do the `wanted` reads in order, as far as they get while this context lasts, and drop all other results."""
         if not self._is_on:
-            if self._waited_s > max(WAITED_MIN_S, WAITED_SHARE * (time.monotonic() - self._began_s)):
+            if self._waited_s > max(WAITED_MIN_S, WAITED_SHARE * (SYSTEM.monotonic() - self._began_s)):
                 warn_once(worker_log, WAITS)
             yield
             return
