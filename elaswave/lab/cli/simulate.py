@@ -48,7 +48,7 @@ def run(argv: Sequence[str]) -> int:
     profile = footprints_of(config)(NO_GROUPS).profile
     check_stages(config.parallelism, profile.num_layers)
     group_size = config.parallelism.degrees.group_size
-    if arguments.devices_per_worker is None:
+    if arguments.devices_per_worker == 1:
         arguments.devices_per_worker = group_size
     if group_size not in (1, arguments.devices_per_worker):
         raise ConfigError(
@@ -158,7 +158,7 @@ def _parser() -> Parser:
     add("config", metavar="CONFIG", help="TOML file, such as configs/train/gpt_tiny.toml")
     add("--report", metavar="FOLDER", help="write report.html and report.json, with goodput by size and failure rate")
     add("--ranks", type=int, required=True, metavar="N", help="devices of the job")
-    add("--devices-per-worker", type=int, metavar="N", help="by default those of the config's groups")
+    add("--devices-per-worker", type=int, default=1, metavar="N", help="if the config has no groups")
     add("--days", type=float, default=30.0, help="simulated time in days (30)")
     add(
         "--trace",

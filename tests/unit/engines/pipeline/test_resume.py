@@ -35,6 +35,7 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
     timer = SimpleNamespace(begin=lambda *, is_whole_step: job.measured.append(is_whole_step))
     job.stage = SimpleNamespace(gradients=sums, bind=lambda: job.bound.append(job.step), timer=timer)
     job.open_step.begin(job.stage)
+    job.size_step = lambda: None
     job.set_tasks = job.tasks_set.append
     job.member = job
     job.set_step = lambda step: setattr(job, "step", step)

@@ -143,7 +143,8 @@ def trained_by_script(name: str, batch: int, steps: int, *settings: str, size: i
 
 
 @pytest.mark.parametrize("batch", [2, 8])
-def test_a_script_goes_on_at_the_next_sample_with_another_batch(batch, capfd):
+def test_a_script_goes_on_at_the_next_sample_with_another_batch(batch, capfd, monkeypatch):
+    monkeypatch.setattr("elaswave.core.checkpoints.script_digest", lambda _: "1")  # a worker of xdist has no script
     trained_by_script("first", 4, 4, lr=4.0)
     assert trained_by_script("second", batch, 4 + 16 // batch, "--checkpoint.resume=first", lr=batch) == [1.0] * 32
     assert "optimizer.groups.0.lr = 4, this run has" in capfd.readouterr().err

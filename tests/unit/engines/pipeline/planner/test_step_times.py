@@ -7,6 +7,7 @@ import pytest
 from support.pipeline_simulation import PipelineSimulation
 from support.planning import config_of, model_of, plan_of, view_of
 
+from elaswave.base.degrees import NO_GROUPS
 from elaswave.config import Schedule
 from elaswave.engines.pipeline.planner import scheduler
 from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, remaining_tasks, route
@@ -186,7 +187,7 @@ def test_many_different_cuts_are_counted_and_equal_teams_not_listed(ways, words)
     teams = tuple(((2 * team,), (2 * team + 1,)) for team in range(ways))
     layers = [tuple(part) for team in range(ways) for part in (range(team + 1), range(team + 1, 9))]
     stages = tuple(tuple(range(stage, 2 * ways, 2)) for stage in range(2))
-    text = scheduler._describe_work(scheduler.Division(teams=teams, layers=(), tasks=()), stages, layers)
+    text = scheduler._describe_work(scheduler.Division(teams=teams, layers=(), tasks=()), stages, layers, NO_GROUPS)
     assert f"workers, {words}" in text
 
 
