@@ -22,7 +22,6 @@ from elaswave.base.log import log
 from elaswave.config import Data
 from elaswave.config.training import BINARY
 from elaswave.engines.pipeline.data import token_cache
-from elaswave.engines.pipeline.data.chats import encode_chats
 from elaswave.engines.pipeline.data.columns import FORMATS, Kind, Row, encoding_of, format_of, rows_of
 from elaswave.engines.pipeline.data.documents import encode_completions, encode_documents
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
@@ -126,6 +125,8 @@ class Tokenizing:
         if kind is Kind.LABELED:
             return map(Row.labeled, rows)
         if kind is Kind.CHAT:
+            from elaswave.engines.pipeline.data.chats import encode_chats
+
             return encode_chats(self._data.tokenizer, rows)
         end = None if self._end is None else self._tokenizer.id_to_token(self._end)
         if end is None:

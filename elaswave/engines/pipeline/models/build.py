@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
-from elaswave.engines.pipeline.models.huggingface import CausalLM, from_path
 from elaswave.engines.pipeline.models.losses import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.models.transformer import (
@@ -103,6 +102,8 @@ class PretrainedModel:
 
     def __init__(self, model: LayeredModel, config: Model) -> None:
         """Wrap a model, so that each layer loads its initial weights from the file `config.base` when it is built."""
+        from elaswave.engines.pipeline.models.huggingface import CausalLM
+
         self.model = model
         self._config = config
         self._file = WeightsFile(config.base)
@@ -226,8 +227,15 @@ def _as_argument(parts: Sequence[Any]) -> Any:
     return parts[0] if len(parts) == 1 else tuple(parts)
 
 
+def _of_transformers(config: Model) -> LayeredModel:
+    """Build a model of transformers; no other job loads the code that does so."""
+    from elaswave.engines.pipeline.models.huggingface import from_path
+
+    return from_path(config)
+
+
 KNOWN: Mapping[str, Callable[[Model], LayeredModel]] = Registry(
-    "model.name", {"encoder": Encoder, "gpt": GPT, "transformers": from_path}
+    "model.name", {"encoder": Encoder, "gpt": GPT, "transformers": _of_transformers}
 )
 
 

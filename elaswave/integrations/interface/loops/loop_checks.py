@@ -6,6 +6,7 @@ import weakref
 from types import CodeType
 from typing import Any, Protocol
 
+from elaswave.base.log import Notices
 from elaswave.config import Config, ScriptState
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface.launched import role
@@ -89,6 +90,7 @@ class LoopChecks:
         """Set up the checks that refuse a training loop which would train differently in an elastic job."""
         self._training: Rounds = weakref.proxy(training)  # a cycle would keep its models in memory
         self._backward_name = backward_name
+        self._notices = Notices()
         self._place_of_backward = list[Any]()  # the script's call stack at the step's first backward call
         self._edits = dict[int, bool]()  # by round of the step, whether the script has changed `.grad` before it
 
@@ -157,14 +159,20 @@ class LoopChecks:
         role.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
 
     def check_iterators(self, script_loop: ScriptLoop | None) -> None:
-        """Raise NotElastic if the loop's body has advanced another iterator in a batch that was repeated."""
+        """Raise NotElastic if the loop's body has advanced another iterator in a batch that was repeated.
+
+        A run that has already trained with this loop only gets a warning, so that it can still resume.
+        """
         script = loop_of(self._training.job).script
         moved = script.moved_iterators
         if not moved or script_loop is None:
             return
         script.moved_iterators = {}
-        if paths := [path for number, path in moved.items() if number not in script_loop.feeding_ids]:
-            raise NotElastic("the iterator", f"{min(paths)}, {script_loop.place}", *ADVANCED_IN_BODY)
+        for path in sorted(path for number, path in moved.items() if number not in script_loop.feeding_ids):
+            difference = NotElastic("the iterator", f"{path}, {script_loop.place}", *ADVANCED_IN_BODY)
+            if not self._training.is_resumed:
+                raise difference
+            self._notices.tell(path, f"in step {self._training.job.step + 1}, {difference}")
 
     def check_skipped(self, batch: int, skipped: int) -> None:
         """Raise NotElastic if a script that resumes with another step size skips the wrong number of batches.

@@ -21,7 +21,7 @@ def cut(degree: int) -> dict[str, torch.Tensor]:
         return WHOLE
     tensors = {"norm": WHOLE["norm"]}
     for position, (name, (dim, blocks)) in product(range(degree), CUTS.items()):
-        part = Slice(dim, blocks, degree, position)
+        part = Slice(dim, blocks, degree, position, WHOLE[name].shape[dim])
         tensors[part.named(name)] = part.view_in(WHOLE[name]).reshape(part.shape_of(WHOLE[name].shape))
     return tensors
 
