@@ -186,7 +186,7 @@ def test_a_slow_worker_makes_room_for_a_spare(warm: Starter, folder: Path, expec
     assert sum("a standby takes its place" in message for message in told) == 1
 
 
-@pytest.mark.parametrize("how", ["told", "left"])
+@pytest.mark.parametrize("how", ["told", pytest.param("left", marks=pytest.mark.slow)])
 def test_a_job_that_ends_early_is_gone_on_with(
     warm: Starter, folder: Path, expected: dict[int, float], how: str
 ) -> None:

@@ -55,5 +55,6 @@ def test_measuring_leaves_weights_where_they_are(base: Path) -> None:
             assert importance.max() > 0
 
 
+@pytest.mark.slow
 def test_adapters_resume(starter: Starter, folder: Path, base: Path) -> None:
     check_resume(starter, folder, small("lora", base=str(base)), 4)

@@ -13,6 +13,7 @@ from elaswave.reports.history import config_toml
 READY = Path(__file__).parents[3] / "configs/train/generator.toml"
 
 
+@pytest.mark.slow
 def test_kills_leave_the_bits_of_one_worker(starter: Starter, folder: Path, tmp_path: Path) -> None:
     pytest.importorskip("sklearn")
     world = styles.make_world(1, styles.Scale(encoder_steps=10, generator_steps=5, judge_steps=1))

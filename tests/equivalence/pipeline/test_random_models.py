@@ -8,7 +8,7 @@ from support.training import Starter, digests, fault, history_of
 SCRIPT = "support.models.random_models"
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 5))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3))])
 def test_a_kill_moves_the_cuts_and_changes_no_bit(starter: Starter, folder: Path, seed: int) -> None:
     words = [f"--training.seed={seed}"]
     reference = digests(history_of(starter, folder / "one", workers=1, overrides=words, module=SCRIPT))

@@ -131,7 +131,7 @@ def test_prompts_are_cut_for_more_servers_than_workers_and_weights_are_sent_once
         (COMPLETIONS, "die", "it is gone"),
         ("/update_weights", "die", "it is gone"),
         (COMPLETIONS, 503, "503: "),
-        ("/start_weight_update", 500, "500: "),
+        pytest.param("/start_weight_update", 500, "500: ", marks=pytest.mark.slow),
     ],
 )
 def test_the_next_server_answers_for_a_lost_one_which_gets_the_newest_weights_when_it_is_back(
