@@ -52,7 +52,7 @@ TESTED = {
     "triton": Releases((3, 9), (3, 9)),
 }
 """The tested releases of the libraries that are patched or subclassed; a key's first word is the package's name."""
-MODEL_LIBRARIES = {"transformers": ((5, 20), "5.27.1"), "peft": ((0, 22), "0.22.0"), "deepspeed": ((0, 19), "0.19.9")}
+MODEL_LIBRARIES = {"transformers": ((5, 20), "5.27.1"), "peft": ((0, 22), "0.22.0"), "deepspeed": ((0, 19), "0.20.4")}
 """The libraries whose models a pipeline trains, each with its oldest tested release and its newest tested version."""
 TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"
 

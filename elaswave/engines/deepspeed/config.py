@@ -25,7 +25,7 @@ ZERO_WITHOUT_EFFECT = {
     *("cpu_offload_use_pin_memory", "elastic_checkpoint", "ignore_unused_parameters", "load_from_fp32_weights"),
     *("compute_grad_norm", "enable_sanity_checks", "log_trace_cache_warnings", "memory_efficient_linear"),
     *("mics_hierarchical_params_gather", "override_module_apply", "parameter_alignment"),
-    "use_all_reduce_for_fetch_params",
+    *("retain_gpu_grad_partition_until_step", "use_all_reduce_for_fetch_params"),
 }
 """Keys of `zero_optimization` that change no result; DeepSpeed also takes some of them with "stage3_" in front."""
 GATHERS_WEIGHTS = [

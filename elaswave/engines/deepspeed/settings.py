@@ -33,7 +33,9 @@ DEEPSPEED_CONFIG = Patch(
 
 REFUSED_KEYS = {  # by dotted key: why it is refused, and what to do
     "fp16.enabled": ("its loss scale has a history of its own", "use bf16"),
+    "hifloat8": ("each new engine would convert the model's layers again", "remove it"),
     "pipeline.stages": ("is not elastic here", "list the layers of a PipelineModule on ElasWave's trainer instead"),
+    "quantization": ("each new engine would convert the model's layers again", "remove it"),
     "sequence_parallel_size": ("only data parallelism is elastic here", "remove it"),
     "tensor_parallel": ("only data parallelism is elastic here", "remove it"),
     "zero_optimization.offload_optimizer.device": ("state on other devices is not copied", "remove it"),

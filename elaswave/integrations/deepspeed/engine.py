@@ -83,9 +83,9 @@ class EngineProxy:
             return
         real._flush_coalesced_reduction_zero12 = lambda optimizer: None  # so that the next line reduces nothing
         self._coalescing.close()
-        real.destroy()
-        for hook in (real.module_forward_pre_hook, real.module_forward_post_hook):
+        for hook in (real.module_forward_pre_hook, real.module_forward_post_hook):  # `destroy` leaves them before 0.20
             hook.remove()
+        real.destroy()
         real.module.zero_grad()  # the step may be half done
         vars(real.optimizer).clear()  # frees their tensors even if something still refers to these objects
         vars(real).clear()

@@ -35,9 +35,21 @@ ENVIRONMENTS = (
     Environment(
         name="oldest", python="3.11", pins=("transformers==5.25.0",), resolution="lowest-direct", refuses=("sharded",)
     ),
-    Environment(name="py312", python="3.12", from_conda=("pytorch=2.13=cpu*",), pins=("transformers==5.20.0",)),
-    Environment(name="py313", python="3.13", from_conda=("pytorch=2.14=cpu*",), pins=("transformers==5.22.*",)),
-    Environment(name="py314", python="3.14", from_conda=(), pins=("torch==2.15.*", "transformers==5.24.*")),
+    Environment(
+        name="py312",
+        python="3.12",
+        from_conda=("pytorch=2.13=cpu*",),
+        pins=("transformers==5.20.0", "deepspeed==0.19.*"),
+    ),
+    Environment(
+        name="py313",
+        python="3.13",
+        from_conda=("pytorch=2.14=cpu*",),
+        pins=("transformers==5.22.*", "deepspeed==0.19.*"),
+    ),
+    Environment(
+        name="py314", python="3.14", from_conda=(), pins=("torch==2.15.*", "transformers==5.24.*", "deepspeed==0.19.*")
+    ),
     Environment(name="newest", python="3.15", from_conda=()),
 )
 

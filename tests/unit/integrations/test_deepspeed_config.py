@@ -63,7 +63,7 @@ def test_the_trainer_gets_the_same_settings():
         TOTAL: 12,
         "bf16": {"enabled": True},
         "gradient_clipping": 0.5,
-        "zero_optimization": {"stage": 2, "overlap_comm": True},
+        "zero_optimization": {"stage": 2, "overlap_comm": True, "retain_gpu_grad_partition_until_step": True},
         "scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 5}},
         "pipeline": {"stages": 2},
         "steps_per_print": 10,
@@ -97,6 +97,7 @@ def test_the_trainer_gets_the_same_settings():
             for params in ({"bias_correction": False}, {"bias_correction": False, "adam_w_mode": False})
         ),
         ({"compression_training": {"weight_quantization": {"on": 1}}}, "compression_training"),
+        ({"quantization": {"subchannel": {"int8": {"enabled": True}}}}, "quantization"),
     ],
 )
 def test_what_the_trainer_does_not_do_is_refused_by_name(block, key):
@@ -121,6 +122,8 @@ def test_an_engine_is_elastic_with_zero_1_and_2():
         {},
         {"zero_optimization": {"stage": 3}},
         {"zero_optimization": {"stage": 1}, "fp16": {"enabled": True}},
+        {"zero_optimization": {"stage": 1}, "quantization": {"torchao": {"fp8": {"enabled": True}}}},
+        {"zero_optimization": {"stage": 1}, "hifloat8": {"enabled": True}},
     ):
         with pytest.raises(ConfigError):
             check_engine(block)
