@@ -4,8 +4,8 @@ import sys
 from functools import partial
 from types import FunctionType, ModuleType
 
+from elaswave.base import patches
 from elaswave.base.foreign_code import resolve
-from elaswave.base.patches import PACKAGE, in_use
 
 INSPECTIONS = (
     "sys._getframe",
@@ -24,7 +24,7 @@ def is_ours(value):
     if kind in (property, partial, staticmethod, classmethod):
         return is_ours(value.fget if kind is property else value.func if kind is partial else value.__func__)
     if kind is FunctionType:
-        return value.__code__.co_filename.startswith(f"{PACKAGE}/")
+        return value.__code__.co_filename.startswith(f"{patches.PACKAGE}/")
     return str(getattr(value if issubclass(kind, type) else kind, "__module__", "")).startswith("elaswave.")
 
 
@@ -42,8 +42,12 @@ def changed_attributes():
                 yield from ((f"{name}:{attribute}.{key}", member) for key, member in members if is_ours(member))
 
 
+def in_use():
+    return sorted(patches.in_use)
+
+
 def undeclared_changes():
-    declared = [thing for patch in in_use.values() for target in patch.replaces for thing in resolve(target)]
+    declared = [thing for patch in patches.in_use.values() for target in patch.replaces for thing in resolve(target)]
     return [name for name, value in changed_attributes() if not any(value is target for target in declared)]
 
 
@@ -58,7 +62,7 @@ def note_inspections():
             is_asking = True
             code = sys._getframe(1).f_code
             is_asking = False
-            if code.co_filename.startswith(f"{PACKAGE}/"):
+            if code.co_filename.startswith(f"{patches.PACKAGE}/"):
                 functions.add(code.co_qualname)
 
     sys.addaudithook(on_event)

@@ -32,6 +32,11 @@ MAY_REPEAT = (
     "{call} follows an evaluation of which every worker has seen all batches. If it adds up or gathers what the script "
     "has counted there, it has each batch once for every worker"
 )
+REPEATS = (
+    "follows an evaluation of which every worker has seen all batches, and all give the same value; a sum would have "
+    "each batch once for every worker",
+    "gather that value within the evaluation's loop, or use it without a collective",
+)
 FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 
 
@@ -108,8 +113,9 @@ class Collectives:
             return self._world.imitated.gather(name, value)
         caller = calling_frame()
         call = describe_call(name, caller)
+        is_of_script = caller is None or not is_framework(caller)
         if place is ScriptRegion.BATCH:
-            return self.gather_in_batch(call, value, combine, is_of_script=caller is None or not is_framework(caller))
+            return self.gather_in_batch(call, value, combine, is_of_script=is_of_script)
         rank = self._world.rank
         combine = None if self.has_all_batches or self.follows_imitation else combine
         values = self.exchange_outside(call, rank, value if source in (None, rank) else None, source, combine) or {}
@@ -126,6 +132,8 @@ class Collectives:
             self._role.tell(HAS_ALL.format(call=call))
             return [value]
         if self.follows_imitation and source is None and len(values) > 1:
+            if is_of_script and exchange.are_equal(values.values()):
+                raise NotElastic("a collective", call, *REPEATS)
             self._role.tell(MAY_REPEAT.format(call=call))
         return self._for_all_ranks(call, values or {rank: value})
 

@@ -3,8 +3,7 @@
 A rank's best score must outlive its worker. So every worker has the values of all ranks, and decides for each of them.
 The callbacks themselves have the values and the state of rank 0.
 
-So if a script calls `reduce_boolean_decision` itself, and decides by `callback_metrics`, rank 0's value decides. A
-warning says so if the ranks have logged different values.
+So a script's own call of `reduce_boolean_decision` is refused if another rank's value might have changed its result.
 """
 
 import copy

@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import checkpointing, framework_loop, launched
 from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
@@ -62,8 +63,8 @@ LIGHTNING_LOOPS = Patch(
 )
 
 OWN_DECISION = (
-    "the script calls reduce_boolean_decision, and the ranks have logged different values of {names}. Here its "
-    "callbacks get those of rank 0 on every rank; if it decides by them, log them with sync_dist=True"
+    "differ among the ranks, but all decide alike in reduce_boolean_decision, where callbacks have rank 0's values",
+    "log them with sync_dist=True",
 )
 
 
@@ -374,9 +375,11 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         is_in_round = self.by_ranks.present is not None
         if not (is_in_round or (self.__evaluates_by_ranks and is_script_calling())):
             return self.broadcast(combine([decision, *monitors.votes]))
-        if monitors.values and not is_in_round:
-            role.tell(OWN_DECISION.format(names=", ".join(monitors.values)))
-        return combine(world.collectives.gather("reduce_boolean_decision", bool(decision)))
+        decisions = world.collectives.gather("reduce_boolean_decision", bool(decision))
+        # In any other case, rank 0's decision settles the result, or the decisions don't come from its values.
+        if monitors.values and not is_in_round and {*decisions} == {all}:
+            raise NotElastic("the logged values", ", ".join(monitors.values), *OWN_DECISION)
+        return combine(decisions)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint on the main worker; if that fails meanwhile, the next one writes it."""

@@ -10,7 +10,7 @@ from support.torchrun_job import ROOT, run_to_end
 SCRIPT = str(ROOT / "tests/support/scripts/explicit_script.py")
 OF_EXPLICIT_LOOPS = {
     *("fork-server", "torchrun-agent", "torchrun-flags", "torchrun-standalone"),
-    *("first-use", "late-compiler", "process-group", "generator-search"),
+    *("first-use", "late-compiler", "process-group", "generator-search", "original-modules"),
     *("write-sandbox", "file-history", "sandboxed-safetensors", "standby-writers"),
     *("python-internals", "numpy-internals", "torch-internals"),
 }

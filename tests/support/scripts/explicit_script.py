@@ -39,5 +39,5 @@ with ew.join() as job:
             break
 
 bits = [progress, [parameter.tolist() for parameter in model.parameters()]]
-found = {"patches": sorted(patches.in_use), "undeclared": patches.undeclared_changes(), "frames": sorted(inspections)}
+found = {"patches": patches.in_use(), "undeclared": patches.undeclared_changes(), "frames": sorted(inspections)}
 sys.stdout.write(f"END {json.dumps({'bits': bits, **found})}\n")

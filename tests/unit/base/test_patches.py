@@ -151,7 +151,7 @@ def test_importing_elaswave_changes_nothing_outside_of_a_worker():
 import elaswave, torch
 elaswave.Job, elaswave.load_config(None, [])
 from support.patches import changed_attributes, in_use
-assert not in_use and not [*changed_attributes()], (in_use, [*changed_attributes()])
+assert not in_use() and not [*changed_attributes()], (in_use(), [*changed_attributes()])
 """
     subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[2], check=True, timeout=120)
 
