@@ -10,6 +10,7 @@ which has seen the steps that the last one may have left unwritten. Besides even
 
 import os
 import shutil
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain
@@ -50,7 +51,7 @@ def points_of(event: RawEvent) -> Values:
     return {group + name: value for name, value in values.items() if value is not None}
 
 
-class Tracker:
+class Tracker(ABC):
     """A sink that writes each point of the job's curves once, if this worker is the oldest member."""
 
     def __init__(self) -> None:
@@ -75,8 +76,8 @@ class Tracker:
             self._written_steps |= dict.fromkeys(new, event["step"])
             self._write(new, event)
 
-    def _write(self, points: Values, event: RawEvent) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    def _write(self, points: Values, event: RawEvent) -> None: ...
 
 
 @runtime_checkable

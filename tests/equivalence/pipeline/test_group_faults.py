@@ -17,7 +17,7 @@ from elaswave.reports.summary import build_report
 from elaswave.reports.throughput_text import period_table
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
-from elaswave.state.checkpoint.export import export_universal, read_parameters
+from elaswave.state.checkpoint.export import export, export_universal, read_parameters
 from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.train import train
 
@@ -80,6 +80,15 @@ def test_too_few_workers_are_refused_with_the_degrees_that_work(tmp_path: Path) 
 def test_heads_that_do_not_divide_are_refused_with_the_degrees_that_work(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"6 heads.* parallelism.tensor = 1, 2, 3, 6 and parallelism.expert = 1$"):
         train_alone(tmp_path, model={"layers": 1, "width": 12, "heads": 6}, parallelism={"tensor": 4})
+
+
+def test_what_a_group_cannot_cut_is_refused(one_group, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="can't be compiled"):
+        train_alone(tmp_path, parallelism={"tensor": 2}, training={"compile": True})
+    export(checkpoint(one_group[0], 6), base := tmp_path / "base.safetensors")
+    model = tomllib.loads(CONFIG)["model"] | {"adapter_rank": 2, "base": str(base)}
+    with pytest.raises(ConfigError, match=r"use model\.lora"):
+        train_alone(tmp_path, parallelism={"tensor": 2}, model=model)
 
 
 def test_mates_wait_for_a_newcomer_while_complete_groups_take_their_layers(starter, folder: Path, one_group) -> None:
@@ -151,10 +160,11 @@ def test_groups_resume_from_one_worker_and_name_a_faulty_processor(starter, fold
 
 
 @pytest.mark.slow
-def test_a_script_sees_whole_weights_through_a_kill(starter, folder: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("degree", ["--parallelism.expert=2", TENSOR])
+def test_a_script_sees_whole_weights_through_a_kill(degree, starter, folder: Path, tmp_path: Path) -> None:
     """Each group computes rounds of two micro-batches, with half of the experts on each worker."""
     grouped_script.train(tmp_path / "alone.pt", "--run.progress=false")
-    grid = ["--parallelism.expert=2", TWO_STAGES, "--parallelism.fluid=true", "--parallelism.schedule=1f1b-split"]
+    grid = [degree, TWO_STAGES, "--parallelism.fluid=true", "--parallelism.schedule=1f1b-split"]
     script = [grouped_script.__file__, str(tmp_path / "groups.pt"), *grid]
     with MiniJob(starter, folder, script=script, faults=fault([3], "backward")) as job:
         job.wait()

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from support.models.spoiled import SETTINGS
-from support.training import Starter, check_rounds, fault
+from support.training import Starter, check_rounds, digests, fault, history_of
 
 from elaswave.reports.summary import build_report, skipped_steps
 
@@ -34,3 +34,14 @@ def test_a_kill_in_each_part_of_a_skipped_step(starter: Starter, folder: Path, p
     report = build_report(history)
     assert report.failures == ()
     assert report.ledger.samples == 16 * (history.run.step - len(bad_steps))
+
+
+@pytest.mark.slow
+def test_groups_skip_the_same_steps_through_a_kill(starter: Starter, tmp_path: Path):
+    overrides = [*SETTINGS, "--training.max_consecutive_nans=2", "--parallelism.tensor=2"]
+    healthy = history_of(starter, tmp_path / "healthy", workers=2, steps=6, overrides=overrides)
+    overrides.append("--parallelism.stages=2")
+    hit = history_of(starter, tmp_path / "hit", steps=6, overrides=overrides, faults=fault([3], "vote"))
+    assert digests(hit) == digests(healthy)
+    assert skipped_steps(hit) == {3: "not finite", 4: "not finite"}
+    assert [death.rank for death in hit.deaths] == [3]

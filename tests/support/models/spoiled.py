@@ -1,5 +1,7 @@
 """A tiny language model for `model.name`, to which some samples are bad batches."""
 
+from typing import ClassVar
+
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -9,6 +11,8 @@ BAD_TOKEN = 255
 
 class Model:
     """With `BAD_TOKEN` among its targets, a micro-batch has a loss and gradients that are NaN."""
+
+    tp_plan: ClassVar = {"*.0": "colwise_gather_output"}
 
     def __init__(self, config, seed: int) -> None:
         with torch.random.fork_rng([]):

@@ -196,6 +196,14 @@ def test_dora_is_refused_as_its_norms_need_whole_rows(tmp_path):
         SlicedLayers(Layers(model, seed=0), model, TWO).compare_with_whole(None)
 
 
+@needs("hf", "peft")
+def test_adapters_on_experts_are_refused(tmp_path):
+    lora = {"r": 4, "target_modules": ["o_proj"], "target_parameters": ["mlp.experts.down_proj"]}
+    model = saved(stock_model("qwen3_moe"), tmp_path, lora)
+    with pytest.raises(ConfigError, match=r"layer model\.layers\.0.*when a group cuts it"):
+        SlicedLayers(Layers(model, seed=0), model, Degrees(expert=2)).compare_with_whole(None)
+
+
 class LargestWrite(TorchDispatchMode):
     """Notes the most elements that one operation writes; views and new, empty memory cost nothing."""
 
