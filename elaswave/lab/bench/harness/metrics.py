@@ -42,7 +42,6 @@ LOWER_IS_BETTER: Mapping[str, str] = {
     "waited_at_end_ms": "stall at the step's end (ms)",
     "resumed_ms": "until all are ready to compute (ms)",
     "step_longer_ms": "delay of the step of the move (ms)",
-    "next_step_longer_ms": "delay of the step after it (ms)",
     "healthy_step_ms": "usual step (ms)",
     "state_received_mib": "most optimizer state that a worker receives (MiB)",
     "state_received_by_all_mib": "optimizer state that all receive (MiB)",

@@ -12,9 +12,9 @@ SMALL = "migration", "--workers", "8", "--widths", "64", "--repetitions", "1"
 def move(first_s: float, late_s: float = 0.0, state: int = 1 << 20) -> dict[str, object]:
     """Of one worker: it computes after `first_s`, in healthy steps after 0.1 s."""
     return {
-        "committed": [10.0, 13.0 + first_s, 15.5 + first_s, 17.5 + first_s, 19.5 + first_s],
+        "committed": [10.0, 13.0 + first_s, 15.0 + first_s],
         "resumed": 10.0 + first_s / 2,
-        "first_forward": [10.0 + first_s, 13.1 + first_s, 15.6 + first_s, 17.6 + first_s],
+        "first_forward": [10.0 + first_s, 13.1 + first_s],
         "waited_at_end_s": late_s,
         "state_bytes": state,
         "weight_bytes": 2 << 20,
@@ -35,7 +35,6 @@ def test_the_slowest_worker_is_waited_for(bench):
         "waited_at_end_ms": 250.0,
         "resumed_ms": 400.0,
         "step_longer_ms": 1800.0,
-        "next_step_longer_ms": 500.0,
         "healthy_step_ms": 2000.0,
         "state_received_mib": 3.0,
         "state_received_by_all_mib": 4.0,
@@ -45,23 +44,39 @@ def test_the_slowest_worker_is_waited_for(bench):
 
 def test_steps_of_the_same_layout_are_the_measure(bench):
     there, back = move(0.5), move(0.5)
-    back["first_forward"] = [10.5, 13.9, 16.3, 18.3]
+    back["first_forward"] = [10.5, 13.8]
     stall = bench(*SMALL, **told([there, back, move(0.9), back]))["contenders"][f"width 64: {BEST}"]["stall_ms"]
     assert stall == {"median": pytest.approx(300.0), "min": pytest.approx(200.0), "max": pytest.approx(800.0), "n": 4}
 
 
 def test_a_worker_that_is_late_by_itself_in_a_healthy_step_is_not_part_of_a_stall(bench):
     late = move(0.5)
-    late["first_forward"][2:] = [16.2, 18.2]
+    late["first_forward"][1] = 13.7
     result = bench(*SMALL, **told([late], [move(0.5)]))
     assert result["contenders"][f"width 64: {BEST}"]["until_computing_ms"]["median"] == pytest.approx(300.0)
 
 
-@pytest.mark.parametrize(("first_s", "state", "met"), [(0.12, 1 << 18, True), (0.5, 1 << 19, False)])
-def test_targets_compare_moves_of_the_same_number(bench, first_s, state, met):
+@pytest.mark.parametrize(
+    ("width", "first_s", "state", "met"),
+    [
+        (384, 0.12, 1 << 18, True),
+        (384, 0.5, 1 << 19, False),
+        (256, 0.5, 1 << 18, True),
+        (256, 1.0, 1 << 19, False),
+        (128, 1.0, 1 << 18, True),
+        (128, 1.6, 1 << 19, False),
+    ],
+)
+def test_targets_compare_moves_of_the_same_number(bench, width, first_s, state, met):
     usual, best = [move(1.1), move(2.1)], [move(first_s, state=state), move(first_s, state=state)]
-    result = bench(*SMALL, **told(usual, **{BEST: best}))
+    result = bench(*SMALL, "--widths", str(width), **told(usual, **{BEST: best}))
     assert [target["met"] for target in result["targets"]] == [met, met]
+
+
+def test_each_technique_is_measured_alone_only_on_request(bench):
+    for options, names in (((), (BASELINE, BEST)), (("--ablations",), CONTENDERS)):
+        result = bench(*SMALL, *options, **told([move(0.5)]))
+        assert result["contenders"].keys() == {f"width 64: {name}" for name in names}
 
 
 def test_other_bits_than_those_of_a_run_without_faults_are_an_error(bench):
