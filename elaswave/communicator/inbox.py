@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from elaswave.communicator.link import FRAME_BYTES_MAX, Frame, FrameKind, Link, address_of, pack
+from elaswave.communicator.link import FRAME_BYTES_MAX, INLINE_BYTES_MAX, Frame, FrameKind, Link, address_of, pack
 from elaswave.errors import ProtocolError
 
 Key = tuple[str, int, int, int]
@@ -53,9 +53,10 @@ class Send(PendingMessage):
         """Send as much of the message as the connection allows, and set `done` once the buffer may change again.
 
         A peer on this host reads a large message from this process's memory. With `low_priority` it reads the buffer
-        itself (offers), and otherwise copies of it (loans).
+        itself (offers), and otherwise copies of it (loans). All but tiny messages of low priority are offered: in a
+        full socket, an activation would wait behind them until this worker has ended its next pass.
         """
-        if self.low_priority and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
+        if self.low_priority and link.peer_reads_memory and len(self.buffer) > INLINE_BYTES_MAX:
             self._push_offers(link)
         elif not self.low_priority and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
             self._push_loans(link)

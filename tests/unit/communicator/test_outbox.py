@@ -1,9 +1,10 @@
 """Messages that can wait let others go before them, and leave them room."""
 
 import numpy as np
+import pytest
 
 from elaswave.communicator.inbox import OFFER_BYTES, OFFERS_MAX, Outbox, Send
-from elaswave.communicator.link import FRAME_BYTES_MAX, Frame, FrameKind, parse
+from elaswave.communicator.link import FRAME_BYTES_MAX, INLINE_BYTES_MAX, Frame, FrameKind, parse
 
 PEER = "b" * 12
 STATE, ACTIVATION = 1, 2
@@ -64,6 +65,19 @@ def test_state_is_whole_for_a_peer_that_reads_it_here_once_the_sender_says_so():
     assert (end.kind, end.last, end.size) == (FrameKind.DATA, True, 0)
     assert state.done
     assert not outbox
+
+
+@pytest.mark.parametrize("num_bytes", [INLINE_BYTES_MAX + 1, OFFER_BYTES // 8, OFFER_BYTES])
+def test_small_ranges_of_state_put_no_bytes_before_an_activation_on_one_host(num_bytes):
+    wire = Wire()
+    wire.peer_reads_memory = True
+    outbox = Outbox({PEER: wire})
+    start(outbox, STATE, num_bytes, low_priority=True)
+    start(outbox, ACTIVATION, 100)
+    assert [(frame.kind, frame.tag) for frame in wire.frames] == [
+        (FrameKind.OFFER, STATE),
+        (FrameKind.DATA, ACTIVATION),
+    ]
 
 
 def test_an_activation_is_done_before_a_peer_reads_its_copy():

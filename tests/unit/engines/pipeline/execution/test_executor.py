@@ -192,6 +192,24 @@ def test_every_member_polls_after_every_operation():
     assert all(count >= len(spans) for count, spans in zip(seen, crew.spans, strict=True))
 
 
+def test_a_pass_sends_its_result_before_a_poll_can_fill_the_sockets(monkeypatch):
+    crew, sent = crew_of(range(2), stages=2), [0, 0]
+    isend = FakeGroup.isend
+
+    def count(group: FakeGroup, *arguments):
+        sent[group.rank] += 1
+        return isend(group, *arguments)
+
+    def poll(member: int, group: FakeGroup) -> None:
+        passes = sum(word[0] == "FI"[member] for word in crew.spans[member])  # activations go on, and gradients back
+        assert sent[member] == 2 * passes, "a header and a payload for each"
+        group.network.progress()
+
+    monkeypatch.setattr(FakeGroup, "isend", count)
+    crew.compute(crew.plan.tasks, poll=poll)
+    assert sent == [2 * MICRO_BATCHES] * 2
+
+
 def test_after_a_loss_sums_and_records_hold_what_was_completed():
     crew = crew_of(range(2), stages=2)
 
