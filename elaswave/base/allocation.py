@@ -4,6 +4,8 @@ import ctypes
 import mmap
 import os
 import resource
+import threading
+import weakref
 from contextlib import suppress
 from functools import cache
 
@@ -21,12 +23,54 @@ MMAP_BYTES = 32 << 20
 """The largest threshold that glibc accepts: larger pieces are always returned to the kernel when they are freed."""
 
 
+class Stock:
+    """Memory whose pages are allocated before they are needed; `allocate` cuts large tensors from it. Thread-safe.
+
+    New pages take up to 2 s per GB in a virtual machine, and all workers wait for a replacement's first step.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._memory: mmap.mmap | None = None
+        self._taken_bytes = 0
+
+    def open(self, num_bytes: int) -> torch.Tensor:
+        """Map the stock, and return its first bytes to `prefault`. A quarter more is mapped, for `spare` elements."""
+        memory = _map(mmap.mmap, num_bytes + num_bytes // 4, num_bytes)
+        with self._lock:
+            self._memory = memory
+            self._taken_bytes = 0
+        return torch.frombuffer(memory, dtype=torch.uint8, count=num_bytes)
+
+    def take(self, num_bytes: int) -> memoryview | None:
+        """Return zeroed memory, whose pages go back to the kernel when it is freed; None if too little is left."""
+        with self._lock:
+            start = self._taken_bytes
+            if self._memory is None or start + num_bytes > len(self._memory):
+                return None
+            size = -(-num_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
+            self._taken_bytes += size
+            piece = memoryview(self._memory)[start : start + num_bytes]
+            weakref.finalize(piece, self._memory.madvise, mmap.MADV_DONTNEED, start, size).atexit = False
+            return piece
+
+    def close(self) -> None:
+        """Give the kernel all that was not taken."""
+        with self._lock:
+            if self._memory is not None and self._taken_bytes < len(self._memory):
+                self._memory.madvise(mmap.MADV_DONTNEED, self._taken_bytes)
+            self._memory = None
+
+
+STOCK = Stock()
+
+
 def allocate(
     num_elements: int, dtype: torch.dtype, spare: int = 0, mapping: type[mmap.mmap] = mmap.mmap
 ) -> torch.Tensor:
-    """Return a zeroed flat tensor on the host. A large one has its own memory mapping, which lives as long as it does.
+    """Return a zeroed flat tensor on the host. A large one has its own pages, which live as long as it does.
 
-    The mapping asks for huge pages. They are allocated and freed much faster, so a dead worker's sockets close sooner.
+    They are huge pages. These are allocated and freed much faster, so a dead worker's sockets close sooner.
 
     Args:
         spare: further elements at the end, which may never be used and so are not on huge pages.
@@ -39,11 +83,17 @@ def allocate(
         return torch.empty(0, dtype=dtype)
     if num_bytes < HUGE_PAGE_BYTES and mapping is mmap.mmap:
         return torch.zeros(num_elements, dtype=dtype)
+    stocked = STOCK.take(num_bytes) if mapping is mmap.mmap else None
+    return torch.frombuffer(stocked or _map(mapping, num_bytes, used_bytes), dtype=dtype, count=num_elements)
+
+
+def _map(mapping: type[mmap.mmap], num_bytes: int, used_bytes: int) -> mmap.mmap:
+    """Map private memory, and ask for huge pages for its first `used_bytes`."""
     memory = mapping(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if hasattr(mmap, "MADV_HUGEPAGE"):
         with suppress(OSError):  # the kernel lacks transparent huge pages; small ones work as well
             memory.madvise(mmap.MADV_HUGEPAGE, 0, -(-used_bytes // mmap.PAGESIZE) * mmap.PAGESIZE)
-    return torch.frombuffer(memory, dtype=dtype, count=num_elements)
+    return memory
 
 
 def scratch(num_elements: int, dtype: torch.dtype = torch.float32, device: torch.device = CPU) -> torch.Tensor:
@@ -79,6 +129,7 @@ def retain_freed_memory() -> None:
 
     Otherwise new pages take up to a tenth of a small model's step. Call this after the first step, which needed more.
     """
+    STOCK.close()
     if _stop_trimming():
         release_freed_memory()
 

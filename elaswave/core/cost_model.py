@@ -69,6 +69,7 @@ class AgreedCosts:
     slowdowns: Mapping[str, float] = field(default_factory=dict)  # by worker id, as in the last plan
     considered: Mapping[str, float] = field(default_factory=dict)  # when a better plan was last looked for
     relieved: tuple[int, ...] = ()  # ranks whose straggler was replaced once
+    ranks: tuple[int, ...] = ()  # of the members in the last plan
 
     @property
     def token(self) -> str:
@@ -175,6 +176,14 @@ def fix_for_plan(agreed: AgreedCosts) -> AgreedCosts:
     has_drifted = measured is not None and _drift(planned_costs, measured) > DRIFT
     slow = slowdowns(agreed)
     return replace(agreed, costs=measured if has_drifted else agreed.costs, slowdowns=slow, considered=slow)
+
+
+def fix_for_ranks(agreed: AgreedCosts, ranks: tuple[int, ...]) -> AgreedCosts:
+    """Freeze costs and slowdowns for a plan of these ranks, unless the last plan had the same ranks.
+
+    So a replacement gets its predecessor's layers. Another cut would move every shard and snapshot in the recovery.
+    """
+    return agreed if ranks == agreed.ranks else replace(fix_for_plan(agreed), ranks=ranks)
 
 
 def message_cost(agreed: AgreedCosts) -> float:

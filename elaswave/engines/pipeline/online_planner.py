@@ -8,7 +8,7 @@ from elaswave.base.topology import View
 from elaswave.config import Config, PolicyName
 from elaswave.core.cost_model import (
     CostReport,
-    fix_for_plan,
+    fix_for_ranks,
     have_slowdowns_changed,
     message_cost,
     message_s,
@@ -94,7 +94,7 @@ class OnlinePlanner(StragglerDetector):
 
     def plan(self, before: View | None, view: View) -> Plan:
         """Plan the work for the members of `view` by the agreed costs and slowdowns; `before` is the last view."""
-        self._agreed = fix_for_plan(self.agreed)
+        self._agreed = fix_for_ranks(self.agreed, view.ranks())
         if self.agreed.costs is not None:
             self.stage.layers.set_costs(self.agreed.costs)
         profile = self.profile()

@@ -279,10 +279,14 @@ class NodeClient(NodeClientCore):
     def ask_preview(self, deadline: Deadline) -> msg.Preview:
         """Ask the node what this worker would join, before `join`; raises as that does."""
         self.preview = None
-        self._send(msg.AskPreview())
+        self.request_preview()
         while self.preview is None:
             self._exchange_messages(deadline, "describe the job")
         return self.preview
+
+    def request_preview(self) -> None:
+        """Have the node send a `preview`, which arrives while the main thread waits. Any thread may call this."""
+        self._send(msg.AskPreview())
 
     def wait_for_local_rank(self, until: Callable[[], bool] = lambda: False) -> tuple[int, bool]:
         """Return this worker's local rank, and whether another process held it before.

@@ -303,6 +303,7 @@ class TorchftJob(LoggedJob):
 
 
 ELASWAVE = "elaswave"
+ELASWAVE_TUNED = "elaswave tuned"
 TORCHFT = "torchft default"
 TORCHFT_TUNED = "torchft tuned"
 RESTART = "torchrun restart"
@@ -340,6 +341,11 @@ def _in_stages(config: Config, **degrees: int) -> Config:
     return config.model_copy(update={"parallelism": parallelism})
 
 
+def _with_tuned_timeouts(config: Config) -> Config:
+    elasticity = config.elasticity.model_copy(update={"suspicion_s": 0.5, "heartbeat_s": 0.05})
+    return config.model_copy(update={"elasticity": elasticity})
+
+
 def _trainer(config: Config, workers: int, every_steps: int) -> LoggedJob:
     """Return the job that trains with transformers' Trainer, with a short warm-up, as its steps are slow."""
     job = ElasWaveJob(config, workers, "trainer")
@@ -371,8 +377,14 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         make=lambda config, workers, _: ElasWaveJob(config, workers, "layers"),
         state_bytes=lambda workers: WEIGHT_BYTES + STATE_BYTES / workers,
     ),
+    ELASWAVE_TUNED: RecoveryContender(
+        description=f"as {ELASWAVE}, with the timeout and the heartbeats of {TORCHFT_TUNED}: 0.5 s and 0.05 s",
+        make=lambda config, workers, _: ElasWaveJob(_with_tuned_timeouts(config), workers, "layers"),
+        baseline=TORCHFT_TUNED,
+        state_bytes=lambda workers: WEIGHT_BYTES + STATE_BYTES / workers,
+    ),
     PIPELINE: RecoveryContender(
-        description=f"the same with {STAGES} pipeline stages",
+        description=f"as {ELASWAVE}, with {STAGES} pipeline stages",
         make=lambda config, workers, _: ElasWaveJob(_in_stages(config), workers, "layers"),
         state_bytes=lambda workers: WEIGHT_BYTES / STAGES + STATE_BYTES / workers,
     ),
