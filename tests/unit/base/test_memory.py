@@ -10,7 +10,7 @@ import pytest
 import torch
 from support import warm
 
-from elaswave.base.allocation import allocate, prefault, release_freed_memory
+from elaswave.base.allocation import STOCK, allocate, prefault, release_freed_memory
 
 PIECE_BYTES, PIECES = 100_000, 400
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
@@ -37,6 +37,27 @@ def test_pages_are_allocated_in_advance_and_keep_their_content():
     prefault(memory[100:])
     assert own_bytes() - before > 48 << 20
     assert memory[: 1 << 20].sum() == 70
+
+
+@pytest.mark.skipif(KERNEL < (5, 14), reason="older kernels can't allocate pages in advance")
+def test_tensors_from_the_stock_need_no_new_pages_and_each_gives_its_own_back():
+    mib = 1 << 20
+    prefault(STOCK.open(96 * mib))
+    try:
+        stocked = own_bytes()
+        first, second = allocate(31 * mib + 1, torch.uint8), allocate(8 * mib, torch.float32)
+        assert not first.any()
+        first.fill_(1)
+        last_of_second = second.fill_(2)[-mib:]
+        assert own_bytes() - stocked < 8 * mib
+        assert allocate(64 * mib, torch.uint8).fill_(3).max() == 3, "too large for the rest"
+    finally:
+        STOCK.close()
+    assert 24 * mib < stocked - own_bytes() < 40 * mib
+    assert first.min() == first.max() == 1
+    del first, second
+    assert 56 * mib < stocked - own_bytes() < 72 * mib
+    assert last_of_second.min() == 2, "a view keeps the pages"
 
 
 RESERVES = """

@@ -26,7 +26,9 @@ class ElasWaveJob(LoggedJob):
     """A program in a job of ElasWave, of one torchrun or two, with as many warm spares as the config says."""
 
     kinds_with_replacement = (*jobs.KINDS_WITH_REPLACEMENT, FaultKind.HANG)
-    fewest_warm_steps = 9  # steps 1, 2, 4 and 8 have extra checks: they are neither typical, nor a cost of the fault
+    # Steps 1, 2, 4 and 8 have extra checks: they are neither typical, nor a cost of the fault. In steps 2 to 5, a
+    # pipeline's standby may still be allocating its pages.
+    fewest_warm_steps = 11
 
     def __init__(self, config: Config, workers: int, program: str) -> None:
         """Describe a job under ElasWave whose workers run the training `program`, without starting it."""

@@ -4,6 +4,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from elaswave.base import host_memory
 from elaswave.base.host_memory import MemoryPool
@@ -13,10 +14,12 @@ from elaswave.control.protocol.messages import Preview
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline import join_memory
 from elaswave.errors import DeadlineExceeded, RefusedError
-from elaswave.launch.agent.standby_room import RESERVE_SHARE
+from elaswave.launch.agent.standby_room import EARLY_RESERVE_SHARE, RESERVE_SHARE
 
 GIB = 1 << 30
 PROFILE = Profile(costs=(1.0, 1.0), unit_elements=(GIB // 2, GIB // 2), users=((0,), (1,)))
+LAYERS = SimpleNamespace(profile=lambda: PROFILE, num_layers=2)
+RULE = SimpleNamespace(schema=SimpleNamespace(element_bytes=12), num_rows=1)
 LIMIT_GIB = 200
 HERE, CONTAINER_BESIDE, ELSEWHERE = "aaaaaa000000", "aaaaaa111111", "bbbbbb000000"
 
@@ -48,10 +51,7 @@ class Joiner:
         raise DeadlineExceeded
 
     def await_room(self):
-        layers = SimpleNamespace(profile=lambda: PROFILE, num_layers=2)
-        join_memory.await_room(
-            self.member, self, layers, SimpleNamespace(schema=SimpleNamespace(element_bytes=12), num_rows=1)
-        )
+        join_memory.await_room(self.member, self, LAYERS, RULE)
         return self.pauses
 
 
@@ -97,3 +97,54 @@ def test_a_job_that_has_not_formed_or_is_paused_takes_workers_unchecked(monkeypa
     first = Joiner(monkeypatch)
     first.view = None
     assert first.await_room() == 0
+
+
+class Standby(Joiner):
+    """A standby of that job, which takes a look at the memory for each `spare_gib`, and then gets a rank."""
+
+    def __init__(self, monkeypatch, *spare_gib, has_begun=True):
+        super().__init__(monkeypatch, *(gib + (EARLY_RESERVE_SHARE - RESERVE_SHARE) * LIMIT_GIB for gib in spare_gib))
+        self.looks_left = len(spare_gib)
+        self.preview = None
+        self.member.run_folder = None
+        self.actions = []
+        monkeypatch.setattr(join_memory, "has_begun", lambda _: has_begun)
+        monkeypatch.setattr(join_memory, "time", SimpleNamespace(sleep=lambda _: None))
+        monkeypatch.setattr(join_memory, "PIECE_BYTES", 8 * GIB)
+        monkeypatch.setattr(join_memory, "prefault", lambda piece: self.actions.append(len(piece) / GIB))
+        stock = SimpleNamespace(
+            open=lambda size: torch.empty(size, device="meta"), close=lambda: self.actions.append("close")
+        )
+        monkeypatch.setattr(join_memory, "STOCK", stock)
+
+    @property
+    def local_rank(self):
+        self.looks_left -= 1
+        return None if self.looks_left >= 0 else 0
+
+    def request_preview(self):
+        self.preview = Preview(view=self.view, open_ranks=())
+
+    def wait(self):
+        join_memory._keep_stock(self.member, self, join_memory._footprint_of_state(LAYERS, RULE))
+        return self.actions
+
+
+@pytest.mark.parametrize(
+    ("spare_gib", "actions"),
+    [
+        ([99] * 9, [8, 8, 2]),  # the 18 GiB of a member
+        ([99] * 3, [8, 8]),  # it has got its rank
+        ([99] * 6 + [-1, 99], [8, 8, 2, "close"]),
+        ([35] * 9, []),
+    ],
+)
+def test_a_standby_has_the_pages_of_a_member_while_memory_is_plentiful(monkeypatch, spare_gib, actions):
+    assert Standby(monkeypatch, *spare_gib).wait() == actions
+
+
+def test_a_standby_allocates_nothing_before_the_first_step_or_for_an_only_worker(monkeypatch):
+    assert Standby(monkeypatch, *[99] * 9, has_begun=False).wait() == []
+    standby = Standby(monkeypatch, *[99] * 9)
+    standby.view = replace(standby.view, members=standby.view.members[:1])
+    assert standby.wait() == []

@@ -16,6 +16,7 @@ from elaswave.core.cost_model import (
     SlownessRules,
     add_reports,
     fix_for_plan,
+    fix_for_ranks,
     have_slowdowns_changed,
     message_cost,
     slowdowns,
@@ -111,6 +112,14 @@ def test_plans_go_by_measured_costs_once_they_are_known_and_not_by_their_noise()
     known = fix_for_plan(after(fresh(), 4, rng, {}))
     assert known.costs[3] / known.costs[0] == pytest.approx(4, rel=0.05)
     assert fix_for_plan(after(known, 10, rng, {})).costs == known.costs
+
+
+def test_a_replacement_changes_no_costs_and_so_no_cut_but_a_lost_rank_does():
+    measured = after(fix_for_ranks(fresh(), (0, 1, 2, 3)), 4, random.Random(5), {})
+    as_newcomer_gets_it = from_json(AgreedCosts, json.loads(json.dumps(to_json(measured))))
+    assert fix_for_ranks(measured, (0, 1, 2, 3)).costs is None
+    assert fix_for_ranks(as_newcomer_gets_it, (0, 1, 2, 3)) == measured
+    assert fix_for_ranks(measured, (0, 1, 3)).costs == fix_for_plan(measured).costs != measured.costs
 
 
 def test_a_message_is_told_in_the_unit_of_the_costs():
