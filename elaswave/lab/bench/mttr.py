@@ -12,7 +12,8 @@ without extra checks. Batches that torchft drops count as time. By default, each
 of 400 needs over 40 GB of memory. The seed puts three kills at 38, 95 and 93 % of a step, so their median is near the
 worst case for an engine that repeats the step. The time goes into the following:
 
-- Every replacement touches its memory for the first time: mostly 1.0 to 1.5 s per GB on a virtual Xeon.
+- A replacement touches its memory for the first time, mostly 1.0 to 1.5 s per GB on a virtual Xeon. A pipeline's
+  standby has done that while it waited.
 - A pipeline repeats the failed worker's batches, the reduction and the update, unless that worker had sent its
   gradient.
 - In a script's own loop, the replacement replays on the survivors' cores; they complete up to two steps without it.
@@ -83,7 +84,6 @@ from elaswave.lab.bench.parts.mttr_contenders import (
     RESTART,
     SHARDED,
     STAGES,
-    TORCHFT,
     TORCHFT_TUNED,
     TRAINER,
 )
@@ -270,7 +270,7 @@ def extrapolate(measured: Growth, workers: int) -> dict[str, float]:
     }
 
 
-USUAL = (ELASWAVE, TORCHFT, TORCHFT_TUNED, RESTART)
+USUAL = (ELASWAVE, TORCHFT_TUNED, RESTART)
 ENGINES = (LOOP, SHARDED, PIPELINE)
 BY_SIZE = (*ENGINES, TORCHFT_TUNED, RESTART)
 GOAL_MILLIONS = 100  # from this size on, the time lost has goals:
@@ -310,7 +310,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds, from a rough time per job of four workers that grows with the model."""
     fitting = [millions for millions in arguments.sizes if not sizes.lack_of_memory(millions, min(arguments.workers))]
-    jobs_s = sum(12 + 0.35 * millions * arguments.batches for millions in fitting or [0]) * sum(arguments.workers) / 4
+    jobs_s = sum(15 + 0.35 * millions * arguments.batches for millions in fitting or [0]) * sum(arguments.workers) / 4
     rounds = len(arguments.faults) * arguments.repetitions
     return jobs_s * len(arguments.contenders) * rounds + 3 * sum(arguments.growth)
 
