@@ -78,7 +78,16 @@ cuda: .venv/.stamp-dev .venv/.stamp-cuda .venv/.stamp-automodel  ## kill workers
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -v -n 2 -m slow -k "$(ANY_OF_ONLY)" tests/cuda
 
 bench: .venv/.stamp-bench  ## measure the main figures of docs/benchmarks.md
-	@for name in mttr communicator snapshot migration consistency overhead planner throughput continual; do $(BIN)/elaswave bench $$name || exit; done
+	@$(BIN)/elaswave bench mttr
+	@$(BIN)/elaswave bench communicator --repetitions 9
+	@$(BIN)/elaswave bench snapshot --repetitions 60
+	@$(BIN)/elaswave bench migration
+	@$(BIN)/elaswave bench consistency --seed 1 --runs 20 --faults 200 --wrong 12 --healthy-steps 10000 --cost-steps 300
+	@$(BIN)/elaswave bench overhead
+	@$(BIN)/elaswave bench planner
+	@$(BIN)/elaswave bench throughput --pacing
+	@$(BIN)/elaswave bench continual --parts "two domains" "permuted digits" "split digits" "split digits, by domain" \
+		text "two teachers" "binary weights" generator language
 
 gpu: .venv/.stamp-gpu  ## check on this machine's GPU what only a GPU can tell, in ten minutes; writes gpu.json
 	@$(BIN)/elaswave bench accelerator --out gpu.json

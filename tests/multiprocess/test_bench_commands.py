@@ -82,7 +82,7 @@ def test_growth_compares_each_size_with_the_usual_one(bench):
         "growth.TIMES = 2",
         "growth.SCALED_SETTINGS = dict.fromkeys(['a step', 'a recovery'], {'model': {'layers': 4}})",
     )
-    words = "growth --repetitions 1 --parts size workers --workers 8"
+    words = "growth --repetitions 1 --parts size steps workers --workers 8"
     rows, targets = bench(words, *small, *few, "worker_costs.KINDS = ['loop']")
     assert rows.pop("real workers: loop on 8")["messages"] > 0
     assert [*targets] == [f"{name}, {key}" for name in rows if f"2 times {name}" in rows for key in rows[name]]

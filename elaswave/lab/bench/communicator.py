@@ -46,7 +46,7 @@ TIMEOUT_S = 60.0
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--ranks", type=int, nargs="+", default=list(GRIDS), help="sizes of the repaired job")
     parser.add_argument(
-        "--repetitions", type=int_at_least(1), default=9, help="of every contender, in turns (default 9)"
+        "--repetitions", type=int_at_least(1), default=5, help="of every contender, in turns (default 5)"
     )
     about = f"some of: {', '.join(PARTS)} (all)"
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help=about)

@@ -29,29 +29,28 @@ from elaswave.lab.bench.harness.result import PROGRESS, Measured, Result, at_lea
 from elaswave.lab.simulator.goodput import OURS
 from elaswave.reports.history import History
 
-RUNS = 20
+SEED = 4  # this case and the next two are a pipeline, FSDP2, and a loop with standbys
+RUNS = 3
 FAULTS = 200
 IN_RECOVERY = 30
 FAULTS_PER_RUN = 12  # that a schedule asks for; some find nobody at the point they are for
 MORE_RUNS = 2  # as many times the runs that were asked for are done at most, until there have been enough faults
 DEVIATION_RUNS = 4
-WRONG = 12
-HEALTHY_STEPS = 10_000
-COST_STEPS = 300
+FULL_SIZE = f"--seed 1 --runs 20 --faults {FAULTS} --wrong 12 --healthy-steps 10000 --cost-steps 300"
+SHORT_NOTE = f"too few faults for the goals; all layouts and checks: elaswave bench consistency {FULL_SIZE}"
 COUNTS = ("kills", "hangs", "in_recovery", "leaves", "joins", "swaps", "unplanned")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--runs", type=int_at_least(1), default=RUNS, help=f"runs at least (default {RUNS})")
-    parser.add_argument("--seed", type=int, default=1, help="of the first run, the next has the next (default 1)")
-    about = f"more runs until so many workers were killed or hung (default {FAULTS})"
-    parser.add_argument("--faults", type=int, default=FAULTS, help=about)
-    about = f"runs with silent data corruption (default {WRONG})"
-    parser.add_argument("--wrong", type=int_at_least(0), default=WRONG, help=about)
-    about = f"in which false alarms are counted (default {HEALTHY_STEPS})"
-    parser.add_argument("--healthy-steps", type=int_at_least(0), default=HEALTHY_STEPS, help=about)
-    about = f"in which the cost of the checks is measured (default {COST_STEPS})"
-    parser.add_argument("--cost-steps", type=int_at_least(0), default=COST_STEPS, help=about)
+    parser.add_argument("--seed", type=int, default=SEED, help=f"of the first run; others follow (default {SEED})")
+    about = f"up to twice the runs, until so many workers were killed or hung (default 0; the goal is {FAULTS})"
+    parser.add_argument("--faults", type=int, default=0, help=about)
+    parser.add_argument("--wrong", type=int_at_least(0), default=1, help="runs with silent data corruption (default 1)")
+    about = "in which false alarms are counted (default 0)"
+    parser.add_argument("--healthy-steps", type=int_at_least(0), default=0, help=about)
+    about = "in which the cost of the checks is measured (default 0)"
+    parser.add_argument("--cost-steps", type=int_at_least(0), default=0, help=about)
     about = "instead: fine-tune distilgpt2 (350 MB to download) for so many steps with LoRA and dropout, with a failure"
     parser.add_argument("--pretrained", type=int_at_least(4), metavar="STEPS", help=about)
 
@@ -61,7 +60,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
     if arguments.pretrained:
         return 25 + 3 * arguments.pretrained
     runs = max(arguments.runs, min(MORE_RUNS * arguments.runs, arguments.faults / 10))
-    return 12 * runs + 8 * arguments.wrong + 0.02 * arguments.healthy_steps + 0.3 * arguments.cost_steps
+    return 15 + 12 * runs + 8 * arguments.wrong + 0.02 * arguments.healthy_steps + 0.3 * arguments.cost_steps
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -134,7 +133,11 @@ def _result(
             at_most("elaswave: mean |loss - loss without faults|", totals["loss_deviation"].max, 0),
             *findings.targets(),
         ],
-        notes=[*(failure_report(run) for run in case_results if run.failure), silent_corruption.RIVAL],
+        notes=[
+            *(failure_report(run) for run in case_results if run.failure),
+            *([SHORT_NOTE] if total_counts["faults"] < FAULTS else []),
+            silent_corruption.RIVAL,
+        ],
     )
 
 
@@ -180,7 +183,7 @@ def summary_line(run: CaseResult) -> str:
 
 
 def failure_report(run: CaseResult) -> str:
-    repeat_command = f"elaswave bench consistency --runs 1 --faults 0 --seed {run.case.seed}"
+    repeat_command = f"elaswave bench consistency --runs 1 --wrong 0 --seed {run.case.seed}"
     return f"{summary_line(run)}\nagain: {repeat_command}\nevents and logs: {run.folder}\n{run.failure}"
 
 

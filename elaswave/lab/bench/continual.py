@@ -109,10 +109,9 @@ Make = Callable[[argparse.Namespace], Experiment]
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    usual = [name for name in PARTS if name not in (FACTS, *GEM_PARTS)]
     needs = f"{FACTS} downloads a model; {GEM} stands for the last two, which need mlxtend"
-    names = f"{'; '.join(PARTS)}. {needs} (default: all but these three)"
-    add("--parts", nargs="+", default=usual, metavar="NAME", help=names)
+    names = f"{'; '.join(PARTS)}. {needs} (default: the first two)"
+    add("--parts", nargs="+", default=list(PARTS)[:2], metavar="NAME", help=names)
     add("--seeds", type=int_at_least(SEEDS_MIN), default=10, help=f"judged seeds, from {FIRST_SEED} on (default 10)")
     add("--model-seeds", type=int_at_least(1), default=3, help="of language models and generators (default 3)")
     add("--draws", type=int_at_least(0), default=0, help="tune anew: so many settings beside the known (default 0)")
@@ -122,7 +121,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds, from each part's rough time for ten seeds, or per model seed."""
-    others = [780 if name in (GEM, *GEM_PARTS) else 90 for name in arguments.parts if name != FACTS]
+    part_s = dict.fromkeys(tasks.STREAMS, 15) | dict.fromkeys((GEM, *GEM_PARTS), 780)
+    others = [part_s.get(name, 90) for name in arguments.parts if name != FACTS]
     return sum(others) * arguments.seeds / 10 + (FACTS in arguments.parts) * (50 + 150 * arguments.model_seeds)
 
 

@@ -5,7 +5,7 @@ a replacement should take as long late in a run as early: see `long_runs`. For g
 and `worker_costs`.
 
 Ten times the parameters, micro-batches or data take at most 7.4 times the processor time, and twice the memory. With
-ten times the steps and failures, a run takes 10 times the processor time, and `top` 12 times (`--parts size`).
+ten times the steps and failures, a run takes 10 times the processor time, and `top` 12 times (`--parts size steps`).
 """
 
 import argparse
@@ -43,6 +43,7 @@ COMMANDS = {"report": ("report",), "check": ("check", "--live"), "top": ("top", 
 TIMEOUT_S = 600.0
 NOTES = {
     "size": "processor time is that of all processes, and memory is on top of what a process has before it begins",
+    "steps": "a command's processor time is on top of that of its --help",
     "length": f"resumes and replacements have {long_runs.WORKERS} workers and no standby",
     "control": control_costs.NOTE,
     "workers": worker_costs.NOTE,
@@ -82,15 +83,16 @@ def _peak_mib() -> float:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--repetitions", type=int_at_least(1), default=3, help="of every size, in turns (default 3)")
+    parser.add_argument("--repetitions", type=int_at_least(1), default=1, help="of every size, in turns (default 1)")
     parser.add_argument(
         "--parts",
         nargs="+",
         choices=PARTS,
         metavar="PART",
-        default=[part for part in PARTS if part != "workers"],
-        help="size: ten times as much of one thing; length: resume and replacement, early and late; control: the "
-        "coordinator's costs by ranks; workers: a worker's, which needs much memory (default: all but workers)",
+        default=["size"],
+        help="size (the default): ten times the parameters, micro-batches or data; steps: ten times the steps and "
+        "failures; length: resume and replacement, early and late; control: the coordinator's costs by ranks; "
+        "workers: a worker's, which needs much memory",
     )
     parser.add_argument(
         "--ranks",
@@ -131,7 +133,8 @@ def prepare_arguments(arguments: argparse.Namespace) -> None:
 def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds; the constants are rough times of its jobs and steps."""
     length_s = 30 + 0.025 * max(arguments.steps) + 25 * len(arguments.steps) * arguments.repetitions
-    repetition_s = 120 * ("size" in arguments.parts) + sum(map(control_costs.duration_s, arguments.ranks))
+    repetition_s = 30 * ("size" in arguments.parts) + 95 * ("steps" in arguments.parts)
+    repetition_s += sum(map(control_costs.duration_s, arguments.ranks))
     repetition_s += sum(map(worker_costs.duration_s, arguments.workers))
     return repetition_s * arguments.repetitions + length_s * len(arguments.front_ends)
 
@@ -142,13 +145,14 @@ def run(arguments: argparse.Namespace) -> Result:
     figures: dict[str, Mapping[str, float]] = {}  # of the present repetition
     PROGRESS.partial_result = lambda: _result(arguments, runs or [figures])
     with tempfile.TemporaryDirectory(prefix="elaswave-growth-") as parent, ExitStack() as stack:
-        starter = stack.enter_context(closing(Starter())) if "size" in arguments.parts else None
+        starter = stack.enter_context(closing(Starter())) if {"size", "steps"} & {*arguments.parts} else None
         for front_end in arguments.front_ends:
             long_runs.prepare(front_end, arguments.steps, Path(parent) / front_end)
         for repetition in range(arguments.repetitions):
             PROGRESS.report(f"repetition {repetition + 1} of {arguments.repetitions}")
-            if starter is not None:
-                figures.update(_measure_sizes(starter, Path(parent) / str(repetition)))
+            for part, measure in (("size", _measure_sizes), ("steps", _measure_steps)):
+                if starter is not None and part in arguments.parts:
+                    figures.update(measure(starter, Path(parent) / str(repetition)))
             for front_end, step in product(arguments.front_ends, arguments.steps):
                 PROGRESS.report(name := long_runs.contender_name(front_end, step))
                 figures[name] = long_runs.measure(step, Path(parent) / front_end)
@@ -191,7 +195,7 @@ def _result(arguments: argparse.Namespace, runs: Sequence[Mapping[str, Mapping[s
             "resume_s": "from a resume to the first new step (s)",  # elsewhere a phase of a recovery
         },
         notes=[NOTES[part] for part in arguments.parts],
-        compact=not {"size", "length"}.intersection(arguments.parts),
+        compact=not {"size", "steps", "length"}.intersection(arguments.parts),
     )
 
 
@@ -203,16 +207,20 @@ def _measure_workers(sizes: Sequence[int], folder: Path) -> Iterator[tuple[str, 
             yield name, worker_costs.measure(starter, folder / f"{kind}-{size}", kind, size)
 
 
+def _sizes() -> tuple[tuple[str, int], ...]:
+    """Return the prefix of its rows' names and the factor, for the usual size and for the large one."""
+    return ("", 1), (f"{TIMES} times ", TIMES)
+
+
 def _measure_sizes(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str, float]]]:
     """Run each workload at its usual and its tenfold size, and yield the name and resource use of each."""
-    sizes = (("", 1), (f"{TIMES} times ", TIMES))
     for name, changes in SCALED_SETTINGS.items():
         has_failure = "recovery" in name
-        for prefix, factor in sizes:
+        for prefix, factor in _sizes():
             run_folder = folder / f"{prefix}{name}".replace(" ", "-")
             _train(starter, run_folder, changes if factor > 1 else {}, [STEPS // 2] if has_failure else [])
             yield prefix + name, _recovery_cost(run_folder) if has_failure else _step_cost(run_folder)
-    for prefix, factor in sizes:
+    for prefix, factor in _sizes():
         text = folder / f"{factor}.txt"
         run_folder = folder / f"data-{factor}"
         line = "".join(f"{number * number} is the square of {number}\n" for number in range(2000))
@@ -221,7 +229,12 @@ def _measure_sizes(starter: Starter, folder: Path) -> Iterator[tuple[str, Mappin
         first = [rows[0] for rows in read_meters(run_folder)]
         yield f"{prefix}the first step, by data", {key: sum(row[key] for row in first) for key in ("cpu_s", "mib")}
         text.unlink()
-    for prefix, factor in sizes:  # only the number of events matters
+
+
+def _measure_steps(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str, float]]]:
+    """Yield the processor time of a run with failures and of the commands that read it, at two lengths."""
+    start_s = {command: _command_cpu_s([command, "--help"]) for command in COMMANDS}
+    for prefix, factor in _sizes():  # only the number of events matters
         steps = factor * MANY_STEPS
         run_folder = folder / f"steps-{factor}"
         small = {
@@ -232,8 +245,7 @@ def _measure_sizes(starter: Starter, folder: Path) -> Iterator[tuple[str, Mappin
         oldest = max(read_meters(run_folder), key=len)
         yield f"{prefix}a run, by steps and losses", {"cpu_s": oldest[-1]["cpu_s"] - oldest[0]["cpu_s"]}
         for command, args in COMMANDS.items():
-            # The time that the command takes to start is subtracted.
-            used_s = max(0.0, _command_cpu_s([*args, str(run_folder)]) - _command_cpu_s([args[0], "--help"]))
+            used_s = max(0.0, _command_cpu_s([*args, str(run_folder)]) - start_s[command])
             yield f"{prefix}elaswave {command}, by steps and losses", {"cpu_s": used_s}
 
 

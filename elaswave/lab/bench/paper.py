@@ -25,7 +25,7 @@ from elaswave.launch import bootstrap
 from elaswave.run import run_folder
 
 PARTS = {
-    "simulated": "throughput --no-emulation --no-pacing",
+    "simulated": "throughput --no-emulation",
     "communicator": "communicator --parts recovery --ranks 32 --repetitions 3",
     "migration": "migration --widths 384 --repetitions 1",
     "deviation": "consistency --pretrained 10",
@@ -35,6 +35,8 @@ PARTS = {
     "recovery-10": "mttr --sizes 10 --repetitions 1",
     "recovery-100": "mttr --sizes 100 --repetitions 1",
 }
+DEFAULT_PARTS = ("simulated", "communicator", "migration")  # the others take minutes, or download a model
+ALL = "all"
 PAGE = "paper.html"
 TABLE = "paper.md"
 STOP_TIMEOUT_S = 60.0
@@ -44,8 +46,11 @@ TIMEOUT_FACTOR = 20  # times a part's expected duration
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     about = "for results and the page; results that are there already are used (default: runs/<utc>-paper)"
     parser.add_argument("--folder", type=Path, metavar="FOLDER", help=about)
-    about = f"what to measure, even again: some of {', '.join(PARTS)}, or none (default: all that the folder lacks)"
-    parser.add_argument("--parts", nargs="*", choices=PARTS, metavar="PART", help=about)
+    about = (
+        f"what to measure, even again: some of {', '.join(PARTS)}, or none; {ALL}: all that the folder lacks "
+        "(default: those of the first three that it lacks)"
+    )
+    parser.add_argument("--parts", nargs="*", choices=[*PARTS, ALL], metavar="PART", help=about)
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
@@ -65,10 +70,11 @@ def _part_duration_s(part: str) -> float:
 
 
 def _parts(arguments: argparse.Namespace) -> list[str]:
-    """Return the parts to measure: those named, or else all for which the folder has no complete result."""
-    if arguments.parts is not None:
-        return arguments.parts
-    return [part for part in PARTS if arguments.folder is None or not _is_complete(arguments.folder / f"{part}.json")]
+    """Return the parts to measure: those named, and those of a set for which the folder has no complete result."""
+    named = arguments.parts or []
+    wanted = PARTS if ALL in named else DEFAULT_PARTS if arguments.parts is None else ()
+    lacking = [part for part in wanted if not (arguments.folder and _is_complete(arguments.folder / f"{part}.json"))]
+    return [part for part in PARTS if part in named or part in lacking]
 
 
 def _is_complete(path: Path) -> bool:
@@ -152,6 +158,8 @@ def _write(folder: Path, failures: list[str], *, prints_table: bool) -> Result:
     write_file(folder / PAGE, paper_page.page(claims, results))
     if prints_table:
         sys.stdout.write(f"{table}\n")
+    command = shlex.join(["elaswave", "bench", "paper", "--folder", str(folder), "--parts", ALL])
+    how_to_complete = "" if all(claim.command for claim in claims) else f"; the other claims: {command}"
     return Result(
         bench="paper",
         config={"commands": [result.command for result in results]},
@@ -159,5 +167,5 @@ def _write(folder: Path, failures: list[str], *, prints_table: bool) -> Result:
             at_least("claims that were measured", sum(bool(claim.command) for claim in claims), len(claims)),
             *(replace(target, name=result.title(target.name)) for result in results for target in result.targets),
         ],
-        notes=[*failures, f"the page with plots: {folder / PAGE}; the table: {folder / TABLE}"],
+        notes=[*failures, f"the page with plots: {folder / PAGE}; the table: {folder / TABLE}{how_to_complete}"],
     )

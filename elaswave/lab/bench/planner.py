@@ -80,8 +80,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
-    """Estimate the bench's run time in seconds: its setup, plus about a second for each repetition."""
-    return 10 + arguments.repetitions
+    """Estimate the bench's run time in seconds: its setup, plus a rough time for each repetition."""
+    return 1 + 0.1 * arguments.repetitions
 
 
 def run(arguments: argparse.Namespace) -> Result:

@@ -34,9 +34,9 @@ The sources are:
 """
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import cache
 
 import numpy as np
 
@@ -45,7 +45,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.lab.bench.harness.result import PROGRESS, Result, spread
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, HOUR_S, Cluster, failures
-from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, simulate_policies
+from elaswave.lab.simulator.goodput import COSTS, Account, PolicyCosts, SimulatedJob, simulate_policies
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare, throughput
 from elaswave.lab.simulator.workload import SimulatedWork
 
@@ -100,16 +100,13 @@ def recycle_over_oobleck() -> float:
     return max(by_policy["recycle"].throughput / by_policy["oobleck"].throughput for by_policy in rates)
 
 
-def _simulate(policy: str, grid: Grid, cluster: Cluster, hours: float, **costs: Any) -> Account:
-    """Simulate a job under 1F1B for so many hours. `costs` replace fields of the recovery policy's `PolicyCosts`."""
+def _simulate(grid: Grid, cluster: Cluster, hours: float, costs: Mapping[str, PolicyCosts]) -> dict[str, Account]:
+    """Simulate a job under 1F1B for so many hours, with the same failures for each policy of `costs`."""
     work = SimulatedWork(
         profile=grid.profile(), stages=grid.stages, micro_batches=grid.micro_batches, schedule=Schedule.ONE_F_ONE_B
     )
     drawn_failures = failures(cluster, hours, np.random.default_rng(0))
-    costs_by_policy = {policy: replace(COSTS[policy], **costs)}
-    return simulate_policies(
-        cluster, SimulatedJob(work=work, step_s=STEP_S), drawn_failures, hours, Timeouts(), costs_by_policy
-    )[policy]
+    return simulate_policies(cluster, SimulatedJob(work=work, step_s=STEP_S), drawn_failures, hours, Timeouts(), costs)
 
 
 def committed_share(mtbf_s: float, hours: float = 4.0) -> float:
@@ -119,24 +116,33 @@ def committed_share(mtbf_s: float, hours: float = 4.0) -> float:
     """
     grid = Grid(replicas=30, stages=10, layers=10, micro_batches=30 * 8)
     cluster = Cluster(ranks=300, per_node=10, mtbf_h=300 * mtbf_s / HOUR_S, hang_share=0.0, repair_h=30 / HOUR_S)
-    account = _simulate("torchft", grid, cluster, hours, change_s=0.0, join_s=0.0)
+    costs = {"torchft": replace(COSTS["torchft"], change_s=0.0, join_s=0.0)}
+    account = _simulate(grid, cluster, hours, costs)["torchft"]
     steps = (hours * HOUR_S - account.stopped_s) / STEP_S
     return max(0.0, 1 - account.losses / steps)
 
 
-def effective_time(policy: str, devices: int, days: float, **costs: Any) -> float:
-    """Simulate a job whose devices fail as often as Llama 3's, and return the share of time spent on work that is kept.
-
-    `costs` replace fields of the recovery policy's `PolicyCosts`.
-    """
+def effective_times(devices: int, days: float, **costs: PolicyCosts) -> dict[str, float]:
+    """Simulate a job whose devices fail as often as Llama 3's, and return each policy's effective training time."""
     workers = devices // TENSOR_PARALLEL
     hours = 24 * days
     grid = Grid(replicas=workers // 16, stages=16, layers=128, micro_batches=workers // 16 * 32)
     cluster = Cluster(ranks=workers, per_node=1, mtbf_h=LLAMA_MTBF_H / TENSOR_PARALLEL, hang_share=0.0, repair_h=1.0)
-    account = _simulate(policy, grid, cluster, hours, **costs)
+    accounts = _simulate(grid, cluster, hours, costs)
+    return {policy: _effective_time(account, hours) for policy, account in accounts.items()}
+
+
+def _effective_time(account: Account, hours: float) -> float:
+    """Return the share of time spent on work that is kept."""
     running_share = max(0.0, 1 - account.stopped_s / (hours * HOUR_S))
     computed_s = account.done_s + account.again_s
     return running_share * account.done_s / computed_s if computed_s else 0.0
+
+
+@cache  # two figures share one simulation, most of whose time goes into the views of so many workers
+def _effective_times_of_100_000() -> dict[str, float]:
+    restart = replace(COSTS["restart"], change_s=600.0)
+    return effective_times(98304, 4, restart=restart, torchft=replace(COSTS["torchft"], change_s=180.0, join_s=0.0))
 
 
 ELASWAVE = "https://arxiv.org/abs/2510.00606"
@@ -185,7 +191,7 @@ FIGURES = (
         figure=0.90,
         source=LLAMA,
         setup="more than, with the interruptions above. Assumed: 300 s to restart, a checkpoint every 1800 s",
-        simulate=lambda: effective_time("restart", LLAMA_DEVICES, LLAMA_DAYS),
+        simulate=lambda: effective_times(LLAMA_DEVICES, LLAMA_DAYS, restart=COSTS["restart"])["restart"],
         why="a lower bound is published, and neither the interval of checkpoints nor the time to restart; planned "
         "interruptions, slow devices and the writing of checkpoints are not simulated",
     ),
@@ -195,7 +201,7 @@ FIGURES = (
         source=FT_HSDP,
         setup="10 min of stall a failure. Assumed: 98,304 devices that fail as often as Llama 3's, a checkpoint every "
         "1800 s",
-        simulate=lambda: effective_time("restart", 98304, 4, change_s=600.0),
+        simulate=lambda: _effective_times_of_100_000()["restart"],
         why="the rate of failures and the checkpoints are not in the abstract; every minute of half an interval counts "
         "as much as one of stall",
     ),
@@ -204,7 +210,7 @@ FIGURES = (
         figure=0.80,
         source=FT_HSDP,
         setup="3 min of stall a failure, no checkpoint; otherwise as above",
-        simulate=lambda: effective_time("torchft", 98304, 4, change_s=180.0, join_s=0.0),
+        simulate=lambda: _effective_times_of_100_000()["torchft"],
         why="a failure every half hour with 3 min of stall leaves 90 % by arithmetic: either devices of theirs fail "
         "about twice as often as Llama 3's, or more than the stall is in their figure",
     ),
@@ -233,7 +239,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def duration_s(arguments: argparse.Namespace) -> float:
     """Return roughly how many seconds this bench takes."""
-    return 60
+    return 40
 
 
 def run(arguments: argparse.Namespace) -> Result:

@@ -20,13 +20,14 @@ from elaswave.lab.bench.workloads.trainers import PipelineTrainer, node_service
 NONE = "no copies"
 DEFAULT = "2 copies"
 GOAL = 1.02
+GOAL_REPETITIONS = 60  # fewer can't tell a difference as small as the goal's
 TIMES = ("step_ms", "cpu_per_worker_ms")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--workers", type=int_at_least(3), default=4, help="of each job, as two neighbours hold snapshots (default 4)")
-    add("--repetitions", type=int_at_least(1), default=60, help="blocks of every job, in turns (default 60)")
+    add("--repetitions", type=int_at_least(1), default=10, help="blocks of every job, in turns (default 10)")
     add("--steps", type=int_at_least(1), default=4, help="steps per block (default 4)")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 4 layers of width 128)")
     sizes.add_option(parser)
@@ -116,6 +117,7 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
         for metric in TIMES
         if name != NONE
     }
+    judged = {name: ratio for name, ratio in ratios.items() if ratio.n >= GOAL_REPETITIONS}
     return Result(
         bench="snapshot",
         config={
@@ -127,7 +129,8 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
         },
         contenders=summary(measured),
         ratios=ratios,
-        targets=[at_most(name, ratio, GOAL) for name, ratio in ratios.items() if name.endswith("step_ms")],
+        targets=[at_most(name, ratio, GOAL) for name, ratio in judged.items() if name.endswith("step_ms")],
+        notes=[] if judged else [f"the goal of {GOAL} for a step is judged with --repetitions {GOAL_REPETITIONS}"],
     )
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 from elaswave.base import processes
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.formatting import time_left
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.faults.checker import digests
@@ -52,6 +53,7 @@ WARM_UP_RECOVERIES = 60
 """Recoveries after which a process has met every size of buffer that it needs, and the interpreter's own caches, which
 keep names of attributes and tuples for later, are nearly full."""
 RECOVERIES = 300
+FULL_SIZE = "the goals for recoveries and memory need --minutes 12"
 KIB_PER_RECOVERY = 4.0
 REFERENCE_TIMEOUT_S = 600.0
 
@@ -75,7 +77,7 @@ FAULT_KINDS = {
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--minutes", type=float, default=12.0, help="how long faults go on (default 12)")
+    parser.add_argument("--minutes", type=float, default=1.0, help=f"how long faults go on (default 1; {FULL_SIZE})")
     parser.add_argument("--every", type=float, default=2.0, help="seconds between faults at least (default 2)")
     parser.add_argument("--seed", type=int, default=1, help="of what happens (default 1)")
     kinds = parser.add_mutually_exclusive_group()
@@ -144,9 +146,8 @@ def _inject_faults(job: "SoakJob", arguments: argparse.Namespace, rng: random.Ra
         victims = rng.sample(ranks, FAULT_KINDS[kind][1])  # as many as this kind hits; none for a node's fault
         job.inject(kind, victims, rng.choice([node for node in job.nodes if spares_nobody or node != spared_node]), rng)
         counts[kind] += 1
-        PROGRESS.report(
-            f"{sum(counts.values())} faults, {job.recoveries} recoveries; {deadline.left_s() / 60:.0f} min left"
-        )
+        left = time_left(deadline.left_s())
+        PROGRESS.report(f"{sum(counts.values())} faults, {job.recoveries} recoveries; {left} left")
         job.wait_until(pause.passed, "the next fault is due")
     return spared_pid
 
@@ -405,6 +406,7 @@ def _result(
         notes=[
             f"events, and what every process took every two seconds (vitals.jsonl): {job.folder}",
             f"every recovery with its phases: elaswave report {job.folder}",
+            *([FULL_SIZE] if job.recoveries < RECOVERIES else []),
             *(f"unplanned loss in epoch {recovery.epoch}: {recovery.cause}" for recovery in unplanned),
         ],
     )

@@ -75,7 +75,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--draws", type=int_at_least(1), default=5, help="of failed ranks, for each grid but the largest (default 5)")
     add("--no-emulation", action="store_true", help="only what is simulated")
-    add("--no-pacing", action="store_true", help="no check of the virtual against a wall clock")
+    about = "also check the virtual against a wall clock, which takes four minutes"
+    add("--pacing", action=argparse.BooleanOptionalAction, default=False, help=about)
     add("--schedule", choices=[str(each) for each in Schedule], default=str(Schedule.SPLIT))
     about = f"time real jobs instead, of replicas x stages: some of {', '.join(JOB_GRIDS)}"
     add("--jobs", nargs="+", choices=JOB_GRIDS, default=[], metavar="GRID", help=about)
@@ -85,7 +86,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds, from rough times of the real jobs, or of the simulation's parts."""
     if arguments.jobs:
         return sum(180 if JOB_GRIDS[name].stages > 1 else 80 for name in arguments.jobs)
-    return 30 + 30 * (not arguments.no_emulation) + 240 * (not arguments.no_pacing)
+    return 15 + 15 * (not arguments.no_emulation) + 240 * arguments.pacing
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -215,7 +216,7 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
     for rival, title in TITLES.items():
         with suppress(LookupError):  # it goes on in no case
             result.notes.append(f"simulated throughput over {title}: {lead_over(result, rival)}")
-    skipped = {"emulated": arguments.no_emulation, "paced": arguments.no_pacing}
+    skipped = {"emulated": arguments.no_emulation, "paced": not arguments.pacing}
     for mode, cases, unit_s in (("emulated", EMULATED, 0.0), ("paced", PACED, UNIT_S)):
         for case in () if skipped[mode] else cases:
             from elaswave.lab.bench.parts.throughput_emulated import emulate

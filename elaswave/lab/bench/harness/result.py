@@ -331,8 +331,16 @@ class Progress:
         if self._out is None or (next_limit_s > now and not always):
             return
         self._rate_limit_s = min(next_limit_s, now)
-        self._out.write(f"[{now - self._begun_s:6.0f} s] {message}\n")
-        self._out.flush()
+        self._print(message)
+
+    def remind(self) -> None:
+        """Print the latest message again, to show that a long part is still under way. That is no progress."""
+        self._print(f"still: {self.latest}")
+
+    def _print(self, line: str) -> None:
+        if self._out is not None:
+            self._out.write(f"[{self._clock.monotonic() - self._begun_s:6.0f} s] {line}\n")
+            self._out.flush()
 
 
 PROGRESS = Progress()  # of this process

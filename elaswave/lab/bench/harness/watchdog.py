@@ -47,7 +47,7 @@ def _usages_from(pid: int) -> dict[int, Usage]:
 def watchdog(progress: Progress, check_s: float = CHECK_S) -> Iterator[None]:
     """Raise BenchError in the main thread, wherever it waits, if the bench hangs within this context.
 
-    An alarm signal does that, as benches fork and must have no threads.
+    An alarm signal does that, as benches fork and must have no threads. It also repeats a silent bench's last line.
 
     It does nothing if the caller has an alarm of its own.
     """
@@ -64,6 +64,8 @@ def watchdog(progress: Progress, check_s: float = CHECK_S) -> Iterator[None]:
         before = usages
         usages = _usages_from(os.getpid())
         idle_checks = 0 if progress.num_reports != num_reports or has_progressed(before, usages) else idle_checks + 1
+        if progress.num_reports == num_reports:
+            progress.remind()
         num_reports = progress.num_reports
         if (
             idle_checks and idle_checks % IDLE_CHECKS_MAX == 0

@@ -124,7 +124,7 @@ def test_only_missing_and_stopped_parts_are_measured_and_a_failure_ends_no_other
     def measure(part, folder):
         raise BenchError(part)
 
-    notes = bench("paper", "--folder", str(folder), measure=measure)["notes"]
+    notes = bench("paper", "--folder", str(folder), "--parts", "all", measure=measure)["notes"]
     assert notes[:-1] == [part for part in paper.PARTS if part != "throughput"]
 
 

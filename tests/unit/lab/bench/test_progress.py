@@ -31,6 +31,16 @@ def test_lines_are_bounded():
     assert out.getvalue().endswith(" s] rare news\n")
 
 
+def test_a_reminder_repeats_the_last_line_and_hides_no_hang():
+    out = io.StringIO()
+    progress = Progress(SimpleNamespace(monotonic=lambda: 0.0))  # type: ignore[arg-type]
+    progress.begin(out)
+    progress.report("a long part")
+    progress.remind()
+    assert out.getvalue().splitlines() == ["[     0 s] a long part", "[     0 s] still: a long part"]
+    assert progress.num_reports == 1
+
+
 def test_a_result_so_far_has_the_repetitions_that_all_have_done():
     assert complete_repetitions({"a": {"s": [1.0, 2.0]}, "b": {"s": [3.0]}}) == {"a": {"s": [1.0]}, "b": {"s": [3.0]}}
     with pytest.raises(ValueError, match="no repetition"):
