@@ -1,8 +1,9 @@
 """Compares a healthy step with trainers without fault tolerance: DDP, FSDP2, ZeRO, pipelines and DTensor.
 
-All are alive at once and take turns. The first step of each must have the same loss, or the bench fails. Every rival is
-measured as it comes, and once more tuned with two settings that ElasWave makes in each worker: denormal numbers, which
-slow some processors down, are flushed to zero; and the allocator keeps the memory that a step frees.
+All are alive at once and take turns. The first step of each must have the same loss, or the bench fails. A tuned rival
+has two settings that ElasWave makes in each worker: denormal numbers, which slow some processors down, are flushed to
+zero; and the allocator keeps the memory that a step frees. By default, `exact` numerics meet tuned torch in four kinds
+of training.
 
 Memory is compared as it is: snapshots and exact sums count as ours, and nothing is added to a rival's. A worker's peak
 includes its start, and some megabytes that don't grow with the model, which overstate a small model's bytes a
@@ -85,7 +86,12 @@ CONTENDERS = tuple(
 )
 IN_GROUPS = (*OURS["tensor parallel"], *RIVALS["tensor parallel"])
 USUAL = [name for name in CONTENDERS if not name.endswith(fine_tuning.MODELS) and name not in IN_GROUPS]
-"""The contenders that run by default. The others download a model, or need heads that the workers divide."""
+"""The contenders of `--all`. The others download a model, or need heads that the workers divide."""
+DEFAULT = [
+    name
+    for kind in ("data parallel", "pipeline", "loop, transformer", "loop, sharded transformer")
+    for name in (EXACT + KINDS[kind][0], TUNED + KINDS[kind][1][0])
+]
 WITH_MUON = (*OURS["pipeline"], ONE_F_ONE_B, TUNED + ONE_F_ONE_B)
 _PLAIN = [name for name in USUAL if not name.startswith(TUNED)]
 IN_PARTS = [name for name in _PLAIN if name in (EXACT, FAST, DDP) or name.endswith(tuple(LOOPS))]
@@ -128,8 +134,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--workers", type=int_at_least(2), default=2, help="processes of each contender (default 2)")
     add("--stages", type=int_at_least(2), help="of the pipelines; further workers are replicas (default: --workers)")
-    add("--repetitions", type=int_at_least(1), default=15, help="blocks of every contender, in turns (default 15)")
-    add("--steps", type=int_at_least(1), default=2, help="steps per block (default 2)")
+    add("--repetitions", type=int_at_least(1), default=7, help="blocks of every contender, in turns (default 7)")
+    add("--steps", type=int_at_least(1), default=1, help="steps per block (default 1)")
+    add("--all", action="store_true", help="add fast numerics, untuned rivals, ZeRO, DeepSpeed and a ResNet")
     add("--contenders", nargs="+", choices=CONTENDERS, metavar="NAME", help=", ".join(CONTENDERS))
     add("--parts", action="store_true", help="tell what the parts of a step take, of ElasWave and of DDP")
     add("--muon", action="store_true", help="compare pipelines with Muon: ours, and torch's with torch's Muon")
@@ -138,9 +145,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds: for each contender, a rough start-up time plus its steps."""
-    names = arguments.contenders or (IN_PARTS if arguments.parts else USUAL)
-    steps = 1 + arguments.repetitions * (arguments.steps + 1)
-    return sum(3 + steps * (4 if name.endswith(fine_tuning.MODELS) else 0.7) for name in names)
+    steps = 2 + arguments.repetitions * (arguments.steps + 1)
+    return sum(3 + steps * (4 if name.endswith(fine_tuning.MODELS) else 0.7) for name in _chosen(arguments))
+
+
+def _chosen(arguments: argparse.Namespace) -> Sequence[str]:
+    """Return the contenders that the options ask for, also those that are not installed."""
+    if arguments.contenders or arguments.muon:
+        return arguments.contenders or WITH_MUON
+    return IN_PARTS if arguments.parts else USUAL if arguments.all else DEFAULT
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -152,15 +165,15 @@ def run(arguments: argparse.Namespace) -> Result:
     stages = arguments.stages or arguments.workers
     if arguments.workers % stages:
         raise ConfigError("--stages", stages, f"must divide the {arguments.workers} workers evenly")
-    absent = [name for name in CONTENDERS if name in PACKAGES and importlib.util.find_spec(PACKAGES[name]) is None]
-    for name in {*absent} & {*(arguments.contenders or ())}:
-        raise ConfigError("--contenders", name, "is not installed: pip install '.[bench]', or name the others")
-    usual = IN_PARTS if arguments.parts else [name for name in USUAL if name not in absent]
-    names = arguments.contenders or (WITH_MUON if arguments.muon else usual)
+    chosen = _chosen(arguments)
+    absent = [name for name in chosen if name in PACKAGES and importlib.util.find_spec(PACKAGES[name]) is None]
+    if absent and arguments.contenders:
+        raise ConfigError("--contenders", absent[0], "is not installed: pip install '.[bench]', or name the others")
+    names = [name for name in chosen if name not in absent]
     if base.optimizer.name == "muon" and not {*names} <= {*WITH_MUON}:
         raise ConfigError("--contenders", names, f"only these have Muon: {', '.join(WITH_MUON)}")
     contenders = {name: contender(name, base, arguments.workers, stages, in_parts=arguments.parts) for name in names}
-    result = partial(_result, arguments, base, () if arguments.contenders else absent)
+    result = partial(_result, arguments, base, absent)
     return result(
         time_round_robin(
             contenders,

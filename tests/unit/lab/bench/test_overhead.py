@@ -49,15 +49,26 @@ def test_a_contender_that_is_named_must_be_installed(bench, monkeypatch):
 def test_a_contender_that_is_not_installed_is_left_out_and_named(bench, monkeypatch):
     without_deepspeed(monkeypatch)
     asked = []
-    result = bench("overhead", "--steps", "3", time_round_robin=partial(time_round_robin, asked=asked))
+    result = bench("overhead", "--all", "--steps", "3", time_round_robin=partial(time_round_robin, asked=asked))
     ((names, *sizes),) = asked
     assert list(result["contenders"]) == names
-    assert sizes == [2, 3, 15]
+    assert sizes == [2, 3, 7]
     assert not any("deepspeed" in name for name in names)
     assert any(note.startswith("deepspeed ZeRO-1 was left out") for note in result["notes"])
     beside = {tuple(ratio.removesuffix(", step_ms").split(" / ")) for ratio in result["ratios"] if "step_ms" in ratio}
     assert {ours for ours, rival in beside if rival == "torch 1F1B"} == {f"{EXACT}, stages", f"{FAST}, stages"}
     assert {ours for ours, rival in beside if rival == DDP} == {EXACT, FAST}
+
+
+def test_by_default_each_of_four_kinds_of_training_meets_tuned_torch(bench):
+    result = bench("overhead", time_round_robin=time_round_robin)
+    assert [ratio.removesuffix(", step_ms") for ratio in result["ratios"] if "step_ms" in ratio] == [
+        f"{EXACT} / tuned {DDP}",
+        f"{EXACT}, stages / tuned torch 1F1B",
+        f"{EXACT}, loop, transformer / tuned {DDP}, loop, transformer",
+        f"{EXACT}, loop, sharded transformer / tuned torch FSDP2, sharded transformer",
+    ]
+    assert len(result["contenders"]) == 8
 
 
 def test_targets_are_against_the_best_rival_and_ddp_as_it_comes(bench):
