@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from elaswave.base.allocation import MMAP_BYTES, scratch
 from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.config import Snapshot
@@ -92,6 +93,7 @@ class LocalShards:
         update: the own shard's update, from the vote until it is applied.
         decided: the newest step of which this worker knows that all members have all their updates.
         is_vetoed: this worker knows that some update of that step is unusable, so the step must be repeated.
+        gradient_memory: see `memory_for_gradient`.
     """
 
     layout_number: int
@@ -106,6 +108,18 @@ class LocalShards:
     update: Update | None = None
     decided: int = 0
     is_vetoed: bool = False
+    gradient_memory: torch.Tensor | None = None
+
+    def memory_for_gradient(self, device: torch.device) -> torch.Tensor:
+        """Return float32 memory for the own shard's gradient. Each step overwrites the last one's.
+
+        It is kept if it is too large for the host's heap, as the kernel would give new pages in every step.
+        """
+        if self.gradient_memory is not None:
+            return self.gradient_memory
+        memory = scratch(self.optimizer.num_elements, torch.float32, device)
+        self.gradient_memory = memory if memory.is_cpu and memory.nbytes >= MMAP_BYTES else None
+        return memory
 
     def offers(self) -> tuple[snapshot_ring.ShardOffer, ...]:
         """List the versions of shards that a recovery can get from this worker; none until the layout is verified."""

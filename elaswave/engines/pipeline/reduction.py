@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 import torch
 
-from elaswave.base.allocation import scratch
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device
 from elaswave.base.ranges import count as num_elements
@@ -50,7 +49,7 @@ def reduce_shard(
         if group.size == 1:  # the shard is the bucket
             return gradients.sums[key].source if steps_on_device else gradients.sums[key].buffer
     device = stage.device if steps_on_device else CPU
-    shard = scratch(shards.optimizer.num_elements, torch.float32, device)
+    shard = shards.memory_for_gradient(device)
     is_float = gradients.dtype is shard.dtype
     pieces = dict(shards.layout.pieces(shards.index))
     for number, key, members, group in buckets:
@@ -60,15 +59,17 @@ def reduce_shard(
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))
         addends = gradients.sums[key].source
+        is_sum = backend is group and group.size == 1 and addends.is_cpu and other_sums is None  # so it needs no copy
         if audit is not None:
             _audit_parts(audit, addends, shards.layout.spans(number), members)
         with backend.reducing(addends, all_blocks) as reduce_next:
             for ranges, block in zip(own_blocks, all_blocks, strict=True):
-                if is_float:
-                    sums = select_ranges(shard, ranges)
+                if is_sum:
+                    sums = select_ranges(addends, block[0])
+                elif is_float:
+                    reduce_next(sums := select_ranges(shard, ranges))
                 else:
-                    sums = torch.empty(num_elements(ranges), dtype=gradients.dtype, device=device)
-                reduce_next(sums)
+                    reduce_next(sums := torch.empty(num_elements(ranges), dtype=gradients.dtype, device=device))
                 if audit is not None:
                     audit.add_total([(start, stop) for start, stop in block[group.rank]], sums)
                 if other_sums is not None:

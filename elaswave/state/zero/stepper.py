@@ -35,6 +35,7 @@ Look = Callable[[Sequence[Range], Tensors], object]  # gets the global ranges of
 Runs = Sequence[torch.Tensor]  # for each parameter group (s, 2) int64: where its parts of a block begin and end
 
 HOST_BLOCK = 1 << 19  # elements that are stepped at a time
+SINGLE_PASS_FACTOR = 4  # blocks for a `step_shard` are larger: their Python calls cost more than the cache saves
 DEVICE_BLOCK = 1 << 24
 TRIAL_ELEMENTS = 4096  # of each parameter group
 TRIAL_STEPS = 2
@@ -76,7 +77,8 @@ class Stepper:
     def __init__(self, rule: UpdateRule, ranges: Sequence[Range], device: torch.device = CPU) -> None:
         self._rule = rule
         self._device = device
-        self._block_size = HOST_BLOCK if device == CPU else DEVICE_BLOCK
+        host_block = HOST_BLOCK * SINGLE_PASS_FACTOR if rule.steps_shards else HOST_BLOCK
+        self._block_size = host_block if device == CPU else DEVICE_BLOCK
         # An empty shard has a block, too, as it keeps the optimizer's scalars.
         self._blocks = [join(block) for (block,) in blocks([ranges], self._block_size)] or [()]
         self._runs_by_block = lru_cache(maxsize=1)(self._find_runs)

@@ -9,6 +9,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elaswave.base.allocation import MMAP_BYTES
+from elaswave.base.device import CPU
 from elaswave.base.ranges import Range
 from elaswave.communicator.spans import spread
 from elaswave.engines.pipeline.local_shards import LocalShards, select_ranges
@@ -52,6 +54,16 @@ def test_several_pieces_are_copied():
     select_ranges(flat, [(0, 2), (5, 6)]).fill_(-5)
     assert flat.tolist() == list(range(SIZE))
     assert select_ranges(flat, []).shape == (0,)
+
+
+@pytest.mark.parametrize(("size", "is_kept"), [(MMAP_BYTES // 4, True), (MMAP_BYTES // 4 - 1, False)])
+def test_only_a_gradient_that_the_heap_has_no_room_for_keeps_its_memory(size: int, is_kept: bool):
+    optimizer: Any = SimpleNamespace(num_elements=size)
+    unused: Any = None
+    shards = LocalShards(layout_number=0, index=0, layout=unused, optimizer=optimizer, snapshots=unused)
+    first = shards.memory_for_gradient(CPU)
+    assert (first.shape, first.dtype) == ((size,), torch.float32)
+    assert (shards.memory_for_gradient(CPU) is first) == is_kept
 
 
 class States:

@@ -134,6 +134,31 @@ def test_parts_add_up_to_the_whole_whatever_was_there_before(numerics):
 
 
 @pytest.mark.parametrize("numerics", Numerics)
+def test_a_used_sum_gets_the_bits_of_a_new_one_from_any_parts_in_any_order(numerics):
+    generator = torch.Generator().manual_seed(0)
+    used = Accumulator(12, numerics=numerics)
+    for num_parts in [0, 1, 2, 3, 6] * 60:
+        new = Accumulator(12, numerics=numerics)
+        used.zero()
+        for start, stop in torch.randint(13, (num_parts, 2), generator=generator).sort().values.tolist():
+            part = torch.randint(3, (stop - start,), generator=generator) * -(2.0**-30)  # with -0
+            for accumulator in (used, new) if start < stop else ():
+                accumulator.add(part, start)
+        if num_parts != 2:  # or nothing reads the sum before it is zeroed again
+            assert used.buffer.numpy().tobytes() == new.buffer.numpy().tobytes()
+
+
+def test_zeroing_writes_nothing_on_the_host_where_gradients_arrive():
+    accumulator = Accumulator(8)
+    memory = accumulator.overwrite().fill_(7)
+    accumulator.zero()
+    assert memory.tolist() == [7] * 8
+    accumulator.add(torch.full((4,), 2.0**-44), 2)
+    assert memory.tolist() == [7, 7, 1, 1, 1, 1, 7, 7]
+    assert accumulator.buffer.tolist() == [0, 0, 1, 1, 1, 1, 0, 0]
+
+
+@pytest.mark.parametrize("numerics", Numerics)
 def test_what_was_written_into_a_sum_is_added_to_and_zeroed(numerics):
     accumulator, plain = (Accumulator(400, numerics=numerics) for _ in range(2))
     plain.add(torch.ones(400))

@@ -328,7 +328,7 @@ def test_lent_memory_is_that_of_the_sums_and_is_lent_once(numerics, sizes):
         assert row.storage_offset() % ALIGNED == 0
         assert int((torch.cat(memories) == -number).sum()) == size
     gradients.begin()
-    assert not torch.cat(memories).view(torch.int32).any()
+    assert not any(accumulator.source.any() for accumulator in gradients.sums.values())
 
 
 def test_what_has_arrived_in_lent_memory_is_never_taken_for_sums():
