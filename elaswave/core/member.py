@@ -243,6 +243,10 @@ class Member(MemberCore):
         If this process `replaces` a dead one, it waits until that one's device memory is free.
         """
         device.enter(chosen, exactly=self.is_exact, replaces=replaces)
+        if self.is_exact:
+            from elaswave.state.numerics import masked_attention  # workers on CPUs don't load it
+
+            masked_attention.install(chosen)
         if chosen.type in in_torch.KINDS and (why := in_torch.why_not(chosen)):
             tell_warning(
                 self.recorder, f"gradient accumulation and digests take longer on {chosen} than necessary: {why}"

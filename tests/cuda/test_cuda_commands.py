@@ -15,6 +15,7 @@ TIMEOUT_S = 600
 pytestmark = [*MARKS, pytest.mark.timeout(TIMEOUT_S + 60)]
 NEED_A_REAL_GPU = {
     "attention over a padded batch needs no table of all pairs",
+    "its backward pass in parts has torch's gradients, and repeats its bits",
     "Triton's kernels have the bits of torch's",
 }
 SCRIPT = """

@@ -74,8 +74,9 @@ def test_model_parallel_groups_are_recorded_with_their_activations(capsys: pytes
         ("--model 8B --cp 2 --whole", "leave out --trainer and --whole"),
         ("--stages 3", "must divide the 6 workers or groups, and the 32 layers"),
         ("--model 8x7B --stages 2 --ep 8 --workers 16 --per-node 4", "a group is on one host"),
-        ("--model 8B --stages 2 --whole", "without --cp, --trainer and --whole"),
+        ("--model 8B --stages 2 --whole", "without --mask, --cp, --trainer and --whole"),
         ("--model 8B --stages 2", "with --recompute none"),
+        ("--stages 2 --mask", "without --mask"),
     ],
 )
 def test_a_layout_that_cannot_be_played_is_refused(words, said, capsys: pytest.CaptureFixture[str]):
@@ -91,6 +92,15 @@ def test_only_a_bitwise_job_pays_for_deterministic_attention_also_under_the_trai
     )
     assert exact["whole price"] > 2 * exact["equal attention"]
     assert fast["whole price"] == fast["equal attention"]
+
+
+@pytest.mark.slow
+def test_a_job_with_a_mask_is_recorded_with_parts_that_fill_the_gpu(capsys: pytest.CaptureFixture[str]):
+    """All but the deterministic backward pass is as good as free. Uncut, it would take four times as long."""
+    job = "--model tiny --workers 2 --mask --batch-size 1 --sequence-length 1024 --numerics exact"
+    result = bench(capsys, f"{job} --multiprocessors 16 --deterministic-backward-flops 1M")
+    flops = 6 * 5 * 2 * 1024 * 1024 * 256  # in each layer, five products of all pairs
+    assert figures(result, "tiny on 2: exact")["step_ms"] == pytest.approx(flops / 1e3, rel=0.01)
 
 
 @pytest.mark.slow

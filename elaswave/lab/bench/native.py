@@ -6,6 +6,7 @@ recorded, and played back at the speeds that `--help` lists:
     elaswave bench native --model 8B --workers 64 --batches 2 --network 25G
     elaswave bench native --model 1B --whole --batch-size 1    # beside DDP
     elaswave bench native --model 7B --trainer                 # beside the stock Trainer
+    elaswave bench native --model 7B --batch-size 1 --mask     # padded or packed batches
     elaswave bench native --model 8B --workers 64 --tp 4 --cp 2
     elaswave bench native --model 30B-A3B --workers 64 --ep 8  # a mixture of experts
     elaswave bench native --stages 4                           # pipelines, beside a plain 1F1B
@@ -114,8 +115,9 @@ METHOD = (
     "The whole price has the attention kernel that each side gets: in deterministic mode torch takes FlashAttention-2 "
     "in place of cuDNN's. The goals apply at equal attention, also with PCIe 4 or a slow host, for steps from "
     f"{GOALS_FROM_S} s.",
-    "With a mask, as for padded or packed batches, no FlashAttention helps. The deterministic kernel is then given "
-    "the rates of FlashAttention-2, on one multiprocessor for each head of a sample in its backward pass.",
+    "With --mask, as for padded or packed batches, no FlashAttention helps. The deterministic kernel is then given "
+    "the rates of FlashAttention-2, on one multiprocessor for each head of a sample, or of a part of its keys, in its "
+    "backward pass.",
     "Don't trust it for differences below 2 %; for how much exchanges slow kernels down; for stragglers and busy "
     "networks; or for memory and recoveries, which `elaswave plan --model-parameters` estimates.",
 )
@@ -173,7 +175,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     about = "some of: exact, compact, fast (all)"
     parser.add_argument("--numerics", nargs="+", type=Numerics, default=[*Numerics], metavar="KIND", help=about)
     parser.add_argument("--trainer", action="store_true", help="train with the Trainer of transformers, on both sides")
-    parser.add_argument("--all-layers", action="store_true", help=argparse.SUPPRESS)  # they always are
+    parser.add_argument("--mask", action="store_true", help="attention gets a mask, as for padded or packed batches")
     about = "play plain FSDP2 beside figures that torchtitan has published, instead"
     parser.add_argument("--published", action="store_true", help=about)
     about = "measure on this machine what an agreement of the workers costs, instead"
@@ -231,7 +233,8 @@ def run(arguments: argparse.Namespace) -> Result:
     conditions = pipeline_conditions_of(speeds) if is_pipeline else conditions_of(speeds)
     for setup in setups:
         PROGRESS.report(f"recording {_title(setup)}: {', '.join([PLAIN, *arguments.numerics])}")
-        add_estimates(result, setup, record_and_play(setup, conditions, [PLAIN, *arguments.numerics]))
+        with_its_kernels = {TOTAL_OVERHEAD: speeds} if setup.has_mask else conditions
+        add_estimates(result, setup, record_and_play(setup, with_its_kernels, [PLAIN, *arguments.numerics]))
     assumed = " ".join(f"{_option(speed.name)} {getattr(speeds, speed.name):g}" for speed in ASSUMED)
     result.notes += [*(PIPELINE_METHOD if is_pipeline else METHOD), f"Assumed: {assumed}"]
     return result
@@ -243,11 +246,17 @@ def _standard_setups(arguments: argparse.Namespace) -> list[Setup]:
         if getattr(arguments, name) != 1:
             raise ConfigError(_option(name), getattr(arguments, name), "needs --model")
     if (stages := arguments.stages) != 1:
-        pipeline = replace(PIPELINE, stages=stages, copies=arguments.copies, optimizer=arguments.optimizer)
+        pipeline = replace(
+            PIPELINE, stages=stages, copies=arguments.copies, optimizer=arguments.optimizer, has_mask=arguments.mask
+        )
         return [_checked_pipeline(replace(pipeline, workers=stages * replicas)) for replicas in PIPELINE_REPLICAS]
     has_transformers = find_spec("transformers") is not None
     setups = MODEL_PARALLEL if arguments.model_parallel else STANDARD
-    return [replace(setup, copies=arguments.copies) for setup in setups if has_transformers or not setup.has_trainer]
+    return [
+        replace(setup, copies=arguments.copies, has_mask=arguments.mask)
+        for setup in setups
+        if has_transformers or not setup.has_trainer
+    ]
 
 
 def _setup_of(arguments: argparse.Namespace) -> Setup:
@@ -266,6 +275,7 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
         recompute=arguments.recompute,
         is_sharded=not arguments.whole,
         has_trainer=arguments.trainer,
+        has_mask=arguments.mask,
         copies=arguments.copies,
         stages=arguments.stages,
         optimizer=arguments.optimizer,
@@ -286,8 +296,8 @@ def _checked_pipeline(setup: Setup) -> Setup:
     if setup.stages < 1 or math.gcd(setup.workers // setup.group_size, shape.layers) % setup.stages:
         why = f"must divide the {setup.workers // setup.group_size} workers or groups, and the {shape.layers} layers"
         raise ConfigError("--stages", setup.stages, why)
-    if setup.cp > 1 or setup.has_trainer or not setup.is_sharded:
-        raise BenchError("--stages is played without --cp, --trainer and --whole")
+    if setup.cp > 1 or setup.has_trainer or setup.has_mask or not setup.is_sharded:
+        raise BenchError("--stages is played without --mask, --cp, --trainer and --whole")
     if setup.recompute is not Recompute.NONE:
         raise BenchError("--stages is played with --recompute none")
     if find_spec("transformers") is None:
@@ -321,7 +331,6 @@ def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
     equal = speeds.with_equal_attention()
     return {
         TOTAL_OVERHEAD: speeds,
-        "with a mask": replace(speeds, has_mask=True),
         FLASH_ATTENTION_3: speeds.with_flash_attention_3(),
         EQUAL_ATTENTION: equal,
         PCIE_4: equal.with_pcie_4(),
@@ -371,7 +380,7 @@ def _title(setup: Setup) -> str:
 
 def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
     """Return the target for our step time, as a multiple of plain torch's; None without one."""
-    if plain_step_s < GOALS_FROM_S or setup.workers > GOALS_UP_TO_WORKERS:
+    if plain_step_s < GOALS_FROM_S or setup.workers > GOALS_UP_TO_WORKERS or setup.has_mask:
         return None
     if setup.is_model_parallel:
         return GOAL_OF_GROUPS

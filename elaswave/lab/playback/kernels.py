@@ -73,7 +73,7 @@ def _kind_and_flops(name: str, arguments: Sequence[Any]) -> tuple[Kind, float]:
         return Kind.PRODUCT, 2.0 * arguments[0].numel() * arguments[1].shape[-1]
     if name in ("addmm", "baddbmm"):
         return _kind_and_flops("mm", arguments[1:])
-    if "flash_attention" in name:  # causal, so of half of all pairs; backward has five products, forward two
+    if name.startswith("_scaled_dot_product"):  # of the causal half of all pairs; five products backward, two forward
         is_backward = name.endswith("backward")
         query, key = arguments[1:3] if is_backward else arguments[:2]
         return Kind.ATTENTION, (5.0 if is_backward else 2.0) * query.numel() * key.shape[2]
@@ -193,7 +193,8 @@ class KernelRecorder(TorchDispatchMode):
         if num_bytes:
             kind, flops = _kind_and_flops(name, arguments)
             is_deterministic = kind is Kind.ATTENTION and torch.are_deterministic_algorithms_enabled()
-            self._trace.launch(kind, name, num_bytes, flops, is_deterministic=is_deterministic)
+            heads = math.prod(args[0].shape[:2]) if "efficient_attention" in name else 0
+            self._trace.launch(kind, name, num_bytes, flops, is_deterministic=is_deterministic, masked_heads=heads)
         else:
             self._trace.host_calls += 1
         return result

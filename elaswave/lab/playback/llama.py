@@ -19,6 +19,8 @@ from elaswave.lab.playback.setup import Recompute, Shape
 COMPUTED_IN = torch.bfloat16
 NORM_EPSILON = 1e-5
 SUMS_OF_LOSS = 3  # over a divided vocabulary: each token's largest logit, its sum of exponentials, its label's logit
+CAUSAL_ATTENTION = torch.ops.aten._scaled_dot_product_flash_attention.default
+MASKED_ATTENTION = torch.ops.aten._scaled_dot_product_efficient_attention.default
 
 
 def _project(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
@@ -46,12 +48,19 @@ def _rotate(x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
     return torch.view_as_real(pairs * angles).flatten(3).type_as(x)
 
 
+def _attend_with_mask(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> Any:
+    """Launch attention with a mask for each sample that all heads share, as that of transformers."""
+    mask = query.new_empty(len(query), 1, query.size(2), key.size(2)).expand(-1, query.size(1), -1, -1)
+    return MASKED_ATTENTION(query, key, value, mask, compute_log_sumexp=True)
+
+
 class Block(nn.Module):
-    def __init__(self, shape: Shape, recompute: Recompute, layout: Layout) -> None:
+    def __init__(self, shape: Shape, recompute: Recompute, layout: Layout, *, has_mask: bool) -> None:
         """Create a transformer block's weights, split as `layout` says, with experts if the shape has any."""
         super().__init__()
         self._head_width = shape.head_width
         self._recompute = recompute
+        self._has_mask = has_mask
         self._tensor = layout.tensor
         self._context = layout.context
         query_width = shape.heads * shape.head_width
@@ -97,7 +106,7 @@ class Block(nn.Module):
         )
         rotated = _rotate(query, angles), self._context.gather(_rotate(key, angles)), self._context.gather(value)
         by_head = [_repeat(tensor, query.shape[2]).transpose(1, 2) for tensor in rotated]
-        attended, *_ = torch.ops.aten._scaled_dot_product_flash_attention(*by_head, is_causal=True)
+        attended, *_ = _attend_with_mask(*by_head) if self._has_mask else CAUSAL_ATTENTION(*by_head, is_causal=True)
         return _project(attended.transpose(1, 2).flatten(2), self.output)
 
 
@@ -106,7 +115,7 @@ def _selective_contexts() -> Any:
     products = [0, 0]  # matrix products so far: in the forward pass, and in the recomputation
 
     def policy(context: Any, operation: Any, *_: Any, **__: Any) -> CheckpointPolicy:
-        is_saved = operation is torch.ops.aten._scaled_dot_product_flash_attention.default
+        is_saved = operation in (CAUSAL_ATTENTION, MASKED_ATTENTION)
         if operation is torch.ops.aten.mm.default:
             products[context.is_recompute] += 1
             is_saved = products[context.is_recompute] % 2 == 1
@@ -118,13 +127,13 @@ def _selective_contexts() -> Any:
 class Llama(nn.Module):
     """A Llama that returns the loss of a batch of token ids; with context parallelism, of this worker's positions."""
 
-    def __init__(self, shape: Shape, recompute: Recompute, layout: Layout) -> None:
+    def __init__(self, shape: Shape, recompute: Recompute, layout: Layout, *, has_mask: bool) -> None:
         """Create the embedding, blocks, norm and head on the meta device, split for tensor parallelism by `layout`."""
         super().__init__()
         self._head_width = shape.head_width
         self._tensor = layout.tensor
         self.embeddings = layout.tensor.weight(shape.vocabulary, shape.width, cut=0)
-        self.blocks = nn.ModuleList(Block(shape, recompute, layout) for _ in range(shape.layers))
+        self.blocks = nn.ModuleList(Block(shape, recompute, layout, has_mask=has_mask) for _ in range(shape.layers))
         self.norm = layout.tensor.weight(shape.width)
         self.head = layout.tensor.weight(shape.vocabulary, shape.width, cut=0)
 

@@ -28,11 +28,12 @@ from elaswave.errors import BenchError
 from elaswave.lab.playback.kernels import DEVICE, LARGE_BYTES, KernelRecorder, bytes_of
 from elaswave.lab.playback.python_calls import uncounted
 from elaswave.lab.playback.recorded_device import TRACE, polling, replace
-from elaswave.lab.playback.setup import Setup
+from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import Kind
 from elaswave.launch.worker import foreign_launcher
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.steps import shared_batches
+from elaswave.state.numerics import masked_attention, overrides
 from elaswave.state.zero import snapshot_ring
 
 AGREEMENTS_MAX = 200  # in a row
@@ -219,6 +220,19 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int = 0) -> None:
     _patch_initial_state()
     _patch_batch_totals()
     _patch_snapshot_memory()
+
+
+def record_masked_attention(speeds: Speeds) -> None:
+    """Let the product cut masked attention for the assumed GPU, in autograd's place: the recorder sees what follows."""
+
+    def kernel(arguments: Mapping[str, Any]) -> Any:
+        with torch._C._AutoDispatchBelowAutograd():
+            return torch.ops.aten._scaled_dot_product_efficient_attention_backward(**arguments)
+
+    replace(torch._C, "_dispatch_key_for_device", lambda _: "AutogradMeta")
+    replace(overrides, "present_kernel", lambda *_: kernel)
+    replace(masked_attention, "multiprocessors_of", lambda _: int(speeds.multiprocessors))
+    replace(masked_attention, "parts_pass_trial", lambda *_: True)  # recorded tensors have no values to compare
 
 
 def _form_process_groups_at_once() -> None:

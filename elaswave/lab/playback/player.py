@@ -14,7 +14,7 @@ from itertools import product
 from typing import NamedTuple
 
 from elaswave.errors import BenchError
-from elaswave.lab.playback.setup import SHAPES, Setup, Speeds
+from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import ON_HOST, Kind, Operation
 from elaswave.lab.simulator.agreement import agreement_s
 
@@ -68,17 +68,17 @@ def _flops_per_s(operation: Operation, speeds: Speeds) -> float:
     return speeds.deterministic_flops if operation.is_deterministic else speeds.attention_flops
 
 
-def _slowdown_by_mask(operation: Operation, setup: Setup, speeds: Speeds) -> float:
+def _slowdown_by_mask(operation: Operation, speeds: Speeds) -> float:
     """Return how many times as long an operation's arithmetic takes because attention has a mask.
 
     With a mask, kernels compute all pairs of tokens, and not only the causal half. The only deterministic one, torch's
     memory-efficient kernel, gives each head of a sample to a single multiprocessor in its backward pass.
     """
-    if not (speeds.has_mask and operation.kind is Kind.ATTENTION):
+    if not operation.masked_heads:
         return 1.0
     if not (operation.is_deterministic and operation.name.endswith("backward")):
         return 2.0
-    waves = setup.batch_size * SHAPES[setup.model].heads / setup.tp / speeds.multiprocessors
+    waves = operation.masked_heads / speeds.multiprocessors
     return 2.0 * math.ceil(waves) / waves
 
 
@@ -122,7 +122,7 @@ def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
     match operation.kind:
         case Kind.KERNEL | Kind.PRODUCT | Kind.ATTENTION:
             arithmetic_s = operation.flops / _flops_per_s(operation, speeds)
-            arithmetic_s *= _slowdown_by_mask(operation, setup, speeds)
+            arithmetic_s *= _slowdown_by_mask(operation, speeds)
             return max(speeds.kernel_s, arithmetic_s, num_bytes / speeds.device_speed)
         case Kind.COLLECTIVE:
             hops = len(operation.ranks) or setup.workers

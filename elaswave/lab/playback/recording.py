@@ -30,7 +30,7 @@ from elaswave.lab.playback.parallel import Layout
 from elaswave.lab.playback.player import Played, play
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.recorded_device import TRACE
-from elaswave.lab.playback.setup import PLAIN, SHAPES, Recompute, Setup, Speeds
+from elaswave.lab.playback.setup import PLAIN, SHAPES, TOTAL_OVERHEAD, Recompute, Setup, Speeds
 from elaswave.lab.playback.trace import Kind, Recorded
 
 STEPS = 3  # the last one is played: in those that are a power of two, a job computes a batch twice
@@ -45,7 +45,7 @@ def _model_and_optimizer(setup: Setup) -> tuple[Llama, torch.optim.Optimizer]:
     """Build the setup's Llama on the meta device, sharded by FSDP2 if the setup says so, and its fused AdamW."""
     model_class = import_module(TRAINERS).LanguageModel if setup.has_trainer else Llama
     layout = Layout.of(setup)
-    model = model_class(SHAPES[setup.model], setup.recompute, layout)
+    model = model_class(SHAPES[setup.model], setup.recompute, layout, has_mask=setup.has_mask)
     if setup.is_sharded:
         _shard(model, layout)
     return model, torch.optim.AdamW(model.parameters(), fused=True)
@@ -181,6 +181,7 @@ def _record_and_play(setup: Setup, conditions: Mapping[str, Speeds], contender: 
         if contender == PLAIN:
             _record_plain(setup)
         else:
+            import_module(MIRROR).record_masked_attention(conditions[TOTAL_OVERHEAD])
             _record_job(setup, contender, recorder)
     sys.setprofile(None)
     return {condition: play([TRACE.operations], setup, speeds) for condition, speeds in conditions.items()}

@@ -72,6 +72,7 @@ class Setup:
         tp, cp, ep: the degrees of tensor, context and expert parallelism; `tp * cp` workers share each batch.
         is_sharded: FSDP2 shards the model; else every worker has the whole model.
         has_trainer: the loop is that of transformers' Trainer; else the script's own.
+        has_mask: attention gets a mask, as for padded or packed batches.
         stages: above 1, the workers form pipelines of so many stages, and `batches` are each worker's micro-batches.
         optimizer: the `optimizer.name` of ElasWave's pipeline; the plain one has AdamW.
         rank: that of the worker whose trace is played.
@@ -86,6 +87,7 @@ class Setup:
     recompute: Recompute = Recompute.SELECTIVE
     is_sharded: bool = True
     has_trainer: bool = False
+    has_mask: bool = False
     copies: int = 2
     tp: int = 1
     cp: int = 1
@@ -121,9 +123,6 @@ class Speeds:
     On such a GPU torch computes attention with cuDNN (https://github.com/pytorch/pytorch/pull/162073), but in its
     deterministic mode with FlashAttention-2. Their rates, and those of deterministic FlashAttention-3, are for 8,192
     causal tokens and heads of 128, from https://github.com/Dao-AILab/flash-attention/pull/1893.
-
-    Attributes:
-        has_mask: attention gets a mask, as for padded or packed batches.
     """
 
     product_flops: float = option(600e12, "operations per second in large matrix products")
@@ -146,7 +145,6 @@ class Speeds:
     agreement_s: float = option(LEVEL_S, "seconds of an agreement for each level of its tree; 9 workers have one")
     contention: float = option(0.08, "share by which kernels are slower beside an exchange")
     multiprocessors: float = option(132, "of a device, among which masked attention divides its heads")
-    has_mask: bool = False
 
     def with_equal_attention(self) -> "Speeds":
         """Return these speeds with deterministic attention as fast as the usual kernel, as if determinism were free."""

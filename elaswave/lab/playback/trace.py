@@ -50,6 +50,7 @@ class Operation:
         ranks: the ranks that take part in a collective, or that send equal parts in a shift; empty for all. For a
             message, the other stage.
         is_deterministic: for attention, whether torch had to choose a kernel that repeats its bits.
+        masked_heads: for attention with a mask, the heads of all samples in the call.
     """
 
     kind: Kind
@@ -62,6 +63,7 @@ class Operation:
     flops: float = 0.0
     ranks: Sequence[int] = ()
     is_deterministic: bool = False
+    masked_heads: int = 0
 
 
 @dataclass(slots=True)
@@ -98,12 +100,13 @@ class Trace:
         ranks: Sequence[int] = (),
         *,
         is_deterministic: bool = False,
+        masked_heads: int = 0,
     ) -> None:
         """Queue an operation in the present stream."""
         # The operation takes over the stream's pending waits for other streams; later ones need only follow it.
         after = [index for stream, index in self._frontiers[self.stream].items() if stream != self.stream]
         self._frontiers[self.stream] = {self.stream: len(self.operations)}
-        self._append(kind, name, after, num_bytes, flops, ranks, is_deterministic)
+        self._append(kind, name, after, num_bytes, flops, ranks, is_deterministic, masked_heads)
 
     def wait(self, name: str, *frontiers: Frontier) -> None:
         """Record that the host waits for the operations of these frontiers; by default, for the current stream."""

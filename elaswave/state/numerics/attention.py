@@ -9,7 +9,7 @@ with which it began.
 
 import math
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -50,22 +50,13 @@ OTHER_ATTENTION = (
 UNUSABLE_ATTENTION = "{package} {problem}, so the run takes torch's slower deterministic attention"
 
 
-def _implementations_for(device: torch.device) -> list[str]:
-    """Return the FlashAttentions that torch has for this GPU, even if their packages are missing."""
+def _all_installed_for(device: torch.device) -> list[str]:
+    """Return the FlashAttentions that torch has for this GPU, and whose packages are installed; the best first."""
     if device.type == "cpu" or torch.version.hip or not hasattr(registry, "restore_flash_attention_impl"):
         return []
     capability_of = getattr(torch.get_device_module(device), "get_device_capability", None)
     names = IMPLEMENTATIONS.get(capability_of(device)[0], ()) if capability_of else ()
-    return [name for name in names if name in registry.list_flash_attention_impls()]
-
-
-def _all_installed_for(device: torch.device) -> list[str]:
-    return [name for name in _implementations_for(device) if installed(PACKAGES[name])]
-
-
-def installed_for(device: torch.device) -> str:
-    """Return the implementation that a new run takes; empty if torch, the GPU or the environment has none."""
-    return next(iter(_all_installed_for(device)), "")
+    return [name for name in names if name in registry.list_flash_attention_impls() and installed(PACKAGES[name])]
 
 
 def releases_for(device: torch.device) -> dict[str, str]:
@@ -74,11 +65,6 @@ def releases_for(device: torch.device) -> dict[str, str]:
     They decide bits, and a resumed run may take any of them, so all workers need the same.
     """
     return {PACKAGES[name]: str(installed(PACKAGES[name])) for name in _all_installed_for(device)}
-
-
-def is_chosen_by_script() -> bool:
-    """Return whether the script has activated a FlashAttention implementation itself."""
-    return _active_name() not in (None, OWN_NAME)
 
 
 def _active_name() -> str | None:
@@ -92,10 +78,10 @@ def choose(device: torch.device, stored: str | None, *, warns: bool) -> str:
         stored: the name with which the run has begun; None for a new run.
         warns: whether this worker logs that it can't have that implementation.
     """
-    if is_chosen_by_script():
+    if _active_name() not in (None, OWN_NAME):  # the script has activated one itself
         return ""
     deactivate()
-    name = installed_for(device) if stored is None else stored
+    name = next(iter(_all_installed_for(device)), "") if stored is None else stored
     problem = name and activate(name, device)
     if problem and warns:
         text = UNUSABLE_ATTENTION if stored is None else OTHER_ATTENTION
@@ -122,7 +108,7 @@ def deactivate() -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _CallVariant:
+class CallVariant:
     """The properties of an attention call that select a compiled variant of the kernels."""
 
     dtype: torch.dtype
@@ -131,7 +117,7 @@ class _CallVariant:
     is_causal: bool
 
     @classmethod
-    def of(cls, arguments: Arguments) -> "_CallVariant":
+    def of(cls, arguments: Arguments) -> "CallVariant":
         query = arguments["query"]
         has_groups = query.size(1) != arguments["key"].size(1)
         return cls(dtype=query.dtype, head_size=query.size(3), has_groups=has_groups, is_causal=arguments["is_causal"])
@@ -149,7 +135,7 @@ class _Router:
             self._handle: Any = registry._registry._FLASH_ATTENTION_IMPLS[name]()
         self._fast_kernels = {op: present_kernel(op, device_type) for op in (FORWARD, BACKWARD)}
         # by kind of call: whether the fast kernels have passed their trial
-        self._trial_results: dict[_CallVariant, bool] = {}
+        self._trial_results: dict[CallVariant, bool] = {}
         self._overrides = Overrides(device_type)
         for op, kernel in self._default_kernels.items():
             self._overrides.replace(op, partial(self._compute, op) if op in self._fast_kernels else kernel)
@@ -163,31 +149,31 @@ class _Router:
 
     def _uses_fast_kernels(self, arguments: Arguments) -> bool:
         """Return whether an attention call goes to the fast kernels; the first call of each kind runs their trial."""
-        query = arguments["query"]
         is_supported = not (arguments["dropout_p"] or arguments.get("return_debug_mask"))
         if not (is_supported and torch.are_deterministic_algorithms_enabled()):
             return False
-        variant = _CallVariant.of(arguments)
+        variant = CallVariant.of(arguments)
         if variant not in self._trial_results:
+            run = partial(_forward_and_backward, inputs=trial_inputs(variant, arguments["query"].device))
             with exemptions.suspended():
-                self._trial_results[variant] = self._passes_trial(variant, query.device)
+                self._trial_results[variant] = passes_trial(run, self._default_kernels, self._fast_kernels)
         return self._trial_results[variant]
 
-    def _passes_trial(self, variant: _CallVariant, device: torch.device) -> bool:
-        """Return whether the fast kernels run, agree with torch's, and repeat their bits."""
-        inputs = _trial_inputs(variant, device)
-        try:
-            expected = _forward_and_backward(self._default_kernels, inputs)
-            first = _forward_and_backward(self._fast_kernels, inputs)
-            repeats = (_forward_and_backward(self._fast_kernels, inputs) for _ in range(TRIAL_ROUNDS - 1))
-            return all(map(_is_close, first, expected)) and all(all(map(torch.equal, first, r)) for r in repeats)
-        except (torch.OutOfMemoryError, torch.AcceleratorError):
-            raise  # only this worker has this error, and it must not choose other kernels than the others
-        except Exception:  # FlashAttention 4 is Python, and refuses by assertions
-            return False
+
+def passes_trial(run: Callable[[Any], Sequence[torch.Tensor]], default: object, candidate: object) -> bool:
+    """Return whether `run` works with the `candidate` kernels, agrees with torch's `default`, and repeats its bits."""
+    try:
+        expected = run(default)
+        first = run(candidate)
+        repeats = (run(candidate) for _ in range(TRIAL_ROUNDS - 1))
+        return all(map(_is_close, first, expected)) and all(all(map(torch.equal, first, r)) for r in repeats)
+    except (torch.OutOfMemoryError, torch.AcceleratorError):
+        raise  # only this worker has this error, and it must not choose other kernels than the others
+    except Exception:  # FlashAttention 4 is Python, and refuses by assertions
+        return False
 
 
-def _trial_inputs(variant: _CallVariant, device: torch.device) -> Arguments:
+def trial_inputs(variant: CallVariant, device: torch.device) -> Arguments:
     """Return fixed random arguments for a forward and backward pass of this kind of attention call."""
     batch, heads, length = TRIAL_SHAPE
     key_heads = heads // 4 if variant.has_groups else heads

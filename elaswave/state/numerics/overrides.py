@@ -16,7 +16,7 @@ KERNEL_OVERRIDES = Patch(
         "torch._ops:OpOverload._schema",
     ),
     reason=(
-        "`torch.library` puts a function in front of some kernels: of attention, to take a faster deterministic one; "
+        "`torch.library` puts a function in front of some kernels: of attention, to make the deterministic one faster; "
         "and, in an unedited script, of operations without a deterministic kernel."
     ),
     tested="torch",

@@ -6,7 +6,8 @@ python -m elaswave.lab.bench.parts.accelerator_checks fsdp CONTENDER SIZE
 
 The parts check the following. With one GPU, the workers share it, and gloo takes the place of NCCL.
 
-- `bits`: training twice is bitwise identical; Triton's kernels match torch's; padded attention needs little memory.
+- `bits`: training twice is bitwise identical; Triton's kernels match torch's; padded attention needs little memory,
+  and its backward pass in parts matches the whole one, and repeats its bits.
 - `groups`: a mixture of experts with tensor and expert parallelism loses a worker in a backward pass. Its group's
   communicator is used from autograd's thread, too, and beside that of two stages, unless there are two or three GPUs.
 - `loop`, `layers`, `sharded`, `trainer`, `zero`: workers are killed, also while NCCL connects: nobody hangs, results
@@ -57,6 +58,9 @@ from elaswave.lab.bench.parts.accelerator_stress import SLEEP_S, STRESS_FAULTS, 
 from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.lab.bench.workloads.workload import Workload
 from elaswave.launch.worker.status import this_worker
+from elaswave.state.numerics import masked_attention
+from elaswave.state.numerics.attention import CallVariant
+from elaswave.state.numerics.overrides import present_kernel
 from elaswave.state.numerics.threads import pin_threads
 
 TIMES = 5
@@ -127,6 +131,13 @@ def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
     checks["exact sums have the bits of the CPU's"] = torch.equal(on_cpu, on_device.cpu())
     if device.type == "cuda":
         checks["attention over a padded batch needs no table of all pairs"] = _is_attention_memory_efficient(device)
+        kernel = present_kernel(masked_attention.BACKWARD, device.type)
+        checks["its backward pass in parts has torch's gradients, and repeats its bits"] = all(
+            masked_attention.parts_pass_trial(
+                kernel, CallVariant(dtype=dtype, head_size=size, has_groups=False, is_causal=False), device
+            )
+            for dtype, size in ((half_dtype(device), 64), (half_dtype(device), 128), (torch.float32, 64))
+        )
     if device.type in in_torch.KINDS:
         checks["Triton's kernels have the bits of torch's"] = not in_torch.why_not(device)
     return checks
@@ -145,9 +156,10 @@ def _is_attention_memory_efficient(device: torch.device, size: int = 4096, heads
 
 def attention(device: torch.device, *, small: bool) -> dict[str, float]:
     """Time attention with and without deterministic mode, in ms. Without it, torch may choose cuDNN's kernel."""
-    x = torch.randn(1, 2, 16, 8) if small else torch.randn(4, 16, 2048, 128)
+    x = torch.randn(1, 2, 16, 8) if small else torch.randn(1, 16, 4096, 128)
     x = x.to(device, half_dtype(device)).requires_grad_()
     figures = dict[str, float]()
+    masked_attention.install(device)  # as a job does
     mask = torch.ones(x.size(2), x.size(2), dtype=torch.bool).tril().to(device)
     for name, is_deterministic in (("any kernel, ms", False), ("deterministic, ms", True)):
         torch.use_deterministic_algorithms(is_deterministic)

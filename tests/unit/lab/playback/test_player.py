@@ -169,9 +169,11 @@ def test_the_calls_of_the_recorded_code_are_counted_and_those_of_the_recorder_ar
 )
 def test_a_mask_leaves_multiprocessors_idle_in_the_deterministic_backward_pass(is_deterministic, samples, times):
     trace = Trace()
-    trace.launch(Kind.ATTENTION, "attention_backward", flops=1e15, is_deterministic=is_deterministic)
-    setup = Setup(model="7B", workers=8, batch_size=samples)
-    plain_s, masked_s = (duration_s(*trace.operations, setup, Speeds(has_mask=mask)) for mask in (False, True))
+    for heads in (0, 32 * samples):
+        trace.launch(Kind.ATTENTION, "backward", flops=1e15, is_deterministic=is_deterministic, masked_heads=heads)
+    plain_s, masked_s = (
+        duration_s(operation, Setup(model="7B", workers=8), Speeds()) for operation in trace.operations
+    )
     assert masked_s == pytest.approx(times * plain_s)
 
 
