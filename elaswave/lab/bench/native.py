@@ -231,10 +231,10 @@ def run(arguments: argparse.Namespace) -> Result:
         return result
     is_pipeline = arguments.stages > 1
     conditions = pipeline_conditions_of(speeds) if is_pipeline else conditions_of(speeds)
+    conditions = {TOTAL_OVERHEAD: speeds} if arguments.mask else conditions  # no other kernel takes a mask
     for setup in setups:
         PROGRESS.report(f"recording {_title(setup)}: {', '.join([PLAIN, *arguments.numerics])}")
-        with_its_kernels = {TOTAL_OVERHEAD: speeds} if setup.has_mask else conditions
-        add_estimates(result, setup, record_and_play(setup, with_its_kernels, [PLAIN, *arguments.numerics]))
+        add_estimates(result, setup, record_and_play(setup, conditions, [PLAIN, *arguments.numerics]))
     assumed = " ".join(f"{_option(speed.name)} {getattr(speeds, speed.name):g}" for speed in ASSUMED)
     result.notes += [*(PIPELINE_METHOD if is_pipeline else METHOD), f"Assumed: {assumed}"]
     return result

@@ -19,8 +19,10 @@ from elaswave.lab.playback.setup import Recompute, Shape
 COMPUTED_IN = torch.bfloat16
 NORM_EPSILON = 1e-5
 SUMS_OF_LOSS = 3  # over a divided vocabulary: each token's largest logit, its sum of exponentials, its label's logit
-CAUSAL_ATTENTION = torch.ops.aten._scaled_dot_product_flash_attention.default
-MASKED_ATTENTION = torch.ops.aten._scaled_dot_product_efficient_attention.default
+ATTENTIONS = CAUSAL_ATTENTION, MASKED_ATTENTION = (
+    torch.ops.aten._scaled_dot_product_flash_attention.default,
+    torch.ops.aten._scaled_dot_product_efficient_attention.default,
+)
 
 
 def _project(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
@@ -115,7 +117,7 @@ def _selective_contexts() -> Any:
     products = [0, 0]  # matrix products so far: in the forward pass, and in the recomputation
 
     def policy(context: Any, operation: Any, *_: Any, **__: Any) -> CheckpointPolicy:
-        is_saved = operation in (CAUSAL_ATTENTION, MASKED_ATTENTION)
+        is_saved = operation in ATTENTIONS
         if operation is torch.ops.aten.mm.default:
             products[context.is_recompute] += 1
             is_saved = products[context.is_recompute] % 2 == 1

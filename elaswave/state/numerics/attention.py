@@ -118,9 +118,13 @@ class CallVariant:
 
     @classmethod
     def of(cls, arguments: Arguments) -> "CallVariant":
-        query = arguments["query"]
-        has_groups = query.size(1) != arguments["key"].size(1)
-        return cls(dtype=query.dtype, head_size=query.size(3), has_groups=has_groups, is_causal=arguments["is_causal"])
+        query, key = arguments["query"], arguments["key"]
+        return cls(
+            dtype=query.dtype,
+            head_size=query.size(3),
+            has_groups=query.size(1) != key.size(1),
+            is_causal=arguments["is_causal"],
+        )
 
 
 class _Router:
@@ -149,8 +153,11 @@ class _Router:
 
     def _uses_fast_kernels(self, arguments: Arguments) -> bool:
         """Return whether an attention call goes to the fast kernels; the first call of each kind runs their trial."""
-        is_supported = not (arguments["dropout_p"] or arguments.get("return_debug_mask"))
-        if not (is_supported and torch.are_deterministic_algorithms_enabled()):
+        if (
+            arguments["dropout_p"]
+            or arguments.get("return_debug_mask")
+            or not torch.are_deterministic_algorithms_enabled()
+        ):
             return False
         variant = CallVariant.of(arguments)
         if variant not in self._trial_results:

@@ -11,6 +11,7 @@ number of multiprocessors, which is equal on all workers.
 """
 
 import math
+from collections.abc import Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -24,35 +25,40 @@ from elaswave.state.numerics.overrides import Arguments, Kernel, Overrides, pres
 FORWARD = "aten::_scaled_dot_product_efficient_attention"
 BACKWARD = f"{FORWARD}_backward"
 BLOCK_KEYS = 128  # the most that the kernel takes at a time; whole blocks also keep the mask's rows aligned
-PART_KEYS_MIN = 256  # each part reads all queries, and writes a gradient for them
+PART_BLOCKS_MIN = 2  # each part reads all queries, and writes a gradient for them
 
 
 @cache  # which also keeps the override alive
 def install(device: torch.device) -> Overrides:
     """Put the cutting of keys in front of torch's kernel, for the rest of this process; only on NVIDIA's GPUs."""
     in_front = Overrides(device.type)
-    if overrides.ARE_POSSIBLE and (multiprocessors := multiprocessors_of(device)):
+    if multiprocessors := multiprocessors_of(device):
         in_front.wrap(BACKWARD, partial(_backward, multiprocessors))
     return in_front
 
 
 def multiprocessors_of(device: torch.device) -> int:
-    """Return the number of a GPU's multiprocessors; 0 for devices that have other kernels than NVIDIA's."""
-    is_nvidia = device.type == "cuda" and not torch.version.hip
-    return torch.cuda.get_device_properties(device).multi_processor_count if is_nvidia else 0
+    """Return the number of a GPU's multiprocessors; 0 if its kernels aren't NVIDIA's, or can't be wrapped."""
+    is_supported = device.type == "cuda" and not torch.version.hip and overrides.ARE_POSSIBLE
+    return torch.cuda.get_device_properties(device).multi_processor_count if is_supported else 0
 
 
-def keys_per_part(samples: int, heads: int, keys: int, multiprocessors: int) -> int:
-    """Return the size of parts with which one sample fills a GPU; 0 if the whole batch occupies as much of it."""
-    size = max(PART_KEYS_MIN, BLOCK_KEYS * math.ceil(keys / BLOCK_KEYS / max(1, multiprocessors // heads)))
-    return size if math.ceil(keys / size) > samples else 0
+def keys_per_part(query_shape: Sequence[int], keys: int, multiprocessors: int) -> int:
+    """Return the size of parts with which one sample fills a GPU; 0 unless the batch is clearly faster that way.
+
+    Samples in parts follow each other. Whole ones run side by side, in waves; but of heads with up to 64 elements,
+    several fit on one multiprocessor. Times are in that of a whole head, and a fifth is left for the parts' copies.
+    """
+    samples, heads, _, head_size = query_shape
+    size = BLOCK_KEYS * max(PART_BLOCKS_MIN, math.ceil(keys / BLOCK_KEYS / max(1, multiprocessors // heads)))
+    waves = math.ceil(samples * heads / multiprocessors) if head_size > 64 else 1
+    return size if 0 < samples < 0.8 * waves * math.ceil(keys / size) and keys > size else 0
 
 
 def _backward(multiprocessors: int, _name: str, kernel: Kernel, arguments: Arguments) -> Any:
     """Compute a backward pass in parts if that is faster, and has passed its trial; otherwise as a whole."""
-    query, key = arguments["query"], arguments["key"]
-    size = _can_cut(arguments) and keys_per_part(query.size(0), query.size(1), key.size(2), multiprocessors)
-    if size and parts_pass_trial(kernel, CallVariant.of(arguments), key.device):
+    size = _can_cut(arguments) and keys_per_part(arguments["query"].shape, arguments["key"].size(2), multiprocessors)
+    if size and parts_pass_trial(kernel, CallVariant.of(arguments), arguments["query"].device):
         return _in_parts(size, kernel, arguments)
     return kernel(arguments)
 
@@ -60,12 +66,15 @@ def _backward(multiprocessors: int, _name: str, kernel: Kernel, arguments: Argum
 def _can_cut(arguments: Arguments) -> bool:
     """Return whether a call is deterministic and has a constant mask that all heads share, but no other one.
 
-    Dropout and `is_causal` go by a key's position, which a part doesn't know. A bias for each head is large to copy.
+    Dropout and `is_causal` go by a key's position, which a part doesn't know. A bias for each head is costly to copy.
     """
-    mask = arguments["attn_bias"]
-    has_shared_mask = mask is not None and mask.stride(1) == 0 and not arguments["grad_input_mask"][3]
-    is_plain = arguments["grad_out_"] is not None and not (arguments["dropout_p"] or arguments["is_causal"])
-    return has_shared_mask and is_plain and torch.are_deterministic_algorithms_enabled()
+    return (
+        torch.are_deterministic_algorithms_enabled()
+        and arguments["grad_out_"] is not None
+        and arguments["attn_bias"] is not None
+        and arguments["attn_bias"].stride(1) == 0
+        and not (arguments["grad_input_mask"][3] or arguments["dropout_p"] or arguments["is_causal"])
+    )
 
 
 def _in_parts(size: int, kernel: Kernel, arguments: Arguments) -> tuple[torch.Tensor | None, ...]:
@@ -98,12 +107,17 @@ def parts_pass_trial(kernel: Kernel, variant: CallVariant, device: torch.device)
     """Return whether a backward pass in parts runs on this GPU, agrees with the whole one, and repeats its bits."""
     inputs = trial_inputs(variant, device)
     samples, heads, length, _ = inputs["query"].shape
-    mask = inputs["query"].new_full((length, length), -math.inf).triu(1).expand(samples, heads, -1, -1)
-    options = {"attn_bias": mask, "compute_log_sumexp": True, "grad_input_mask": [True, True, True, False]}
+    options = {
+        "attn_bias": inputs["query"].new_full((length, length), -math.inf).triu(1).expand(samples, heads, -1, -1),
+        "compute_log_sumexp": True,
+        "grad_out_": inputs["grad_out"],
+        "grad_input_mask": [True, True, True, False],
+    }
 
     def gradients_by(backward: Kernel) -> list[torch.Tensor]:
-        results = present_kernel(FORWARD, device.type)({**inputs, **options})
-        saved = dict(zip(("out", "logsumexp", "philox_seed", "philox_offset"), results, strict=True))
-        return backward({**inputs, **options, **saved, "grad_out_": inputs["grad_out"]})[:3]
+        out, logsumexp, seed, offset = present_kernel(FORWARD, device.type)({**inputs, **options})
+        return backward(dict(inputs, **options, out=out, logsumexp=logsumexp, philox_seed=seed, philox_offset=offset))[
+            :3
+        ]
 
     return passes_trial(gradients_by, kernel, partial(_in_parts, 3 * BLOCK_KEYS, kernel))  # the last part is incomplete

@@ -131,10 +131,12 @@ def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
     checks["exact sums have the bits of the CPU's"] = torch.equal(on_cpu, on_device.cpu())
     if device.type == "cuda":
         checks["attention over a padded batch needs no table of all pairs"] = _is_attention_memory_efficient(device)
-        kernel = present_kernel(masked_attention.BACKWARD, device.type)
+    if masked_attention.multiprocessors_of(device):
         checks["its backward pass in parts has torch's gradients, and repeats its bits"] = all(
             masked_attention.parts_pass_trial(
-                kernel, CallVariant(dtype=dtype, head_size=size, has_groups=False, is_causal=False), device
+                present_kernel(masked_attention.BACKWARD, device.type),
+                CallVariant(dtype=dtype, head_size=size, has_groups=False, is_causal=False),
+                device,
             )
             for dtype, size in ((half_dtype(device), 64), (half_dtype(device), 128), (torch.float32, 64))
         )

@@ -108,18 +108,20 @@ def test_after_a_failed_trial_the_pass_stays_whole(fault, kernel):
 
 
 @pytest.mark.parametrize(
-    ("samples", "heads", "keys", "size"),
+    ("samples", "heads", "keys", "head_size", "size"),
     [
-        (1, 32, 4096, 1024),
-        (3, 32, 4096, 1024),
-        (4, 32, 4096, 0),
-        (1, 32, 3817, 1024),
-        (1, 12, 1024, 256),
-        (1, 32, 256, 0),
-        (1, 128, 4096, 0),
-        (1, 256, 4096, 0),
-        (1, 32, 0, 0),
+        (1, 32, 4096, 128, 1024),
+        (3, 32, 4096, 64, 1024),
+        (4, 32, 4096, 128, 0),
+        (5, 32, 4096, 128, 1024),  # whole, the fifth would have a wave of its own
+        (5, 32, 4096, 64, 0),
+        (8, 32, 1024, 128, 0),
+        (1, 32, 3817, 128, 1024),
+        (1, 12, 1024, 64, 256),
+        (1, 32, 256, 128, 0),
+        (1, 256, 4096, 128, 0),
+        (0, 32, 4096, 64, 0),
     ],
 )
-def test_a_sample_is_cut_only_as_far_as_that_fills_the_gpu(samples, heads, keys, size):
-    assert keys_per_part(samples, heads, keys, multiprocessors=132) == size
+def test_a_sample_is_cut_only_as_far_as_that_fills_the_gpu(samples, heads, keys, head_size, size):
+    assert keys_per_part((samples, heads, keys, head_size), keys, multiprocessors=132) == size
