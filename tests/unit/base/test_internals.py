@@ -57,6 +57,7 @@ OWN_NAMES |= {"_pauses", "_counts_first", "_pause_between_rounds", "_held", "_su
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
     "integrations/trainer/checkpoints.py": "_internal_call",  # an argument of the public `save_model`
+    "engines/pipeline/models/stored_weights.py": "_is_hf_initialized",  # only saves drawing values that are overwritten
     # of elaswave's own objects
     "integrations/ewc_trainer.py": "_given_job",
     "control/service/node.py": "_index _has_left",

@@ -20,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 
 from elaswave.base.tensor_blocks import ALIGNMENT
 from elaswave.engines.pipeline.models.cutting import ModuleLayer
-from elaswave.engines.pipeline.models.transformer import FROZEN, marked
+from elaswave.engines.pipeline.models.transformer import FROZEN, NEEDS_VALUES, marked
 from elaswave.errors import ConfigError
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import digest_of_all
@@ -153,6 +153,7 @@ class SkipInit(TorchFunctionMode):
 
     def __enter__(self) -> Self:
         self._rng_state = torch.get_rng_state()
+        self._token = NEEDS_VALUES.set(False)
         return super().__enter__()
 
     def __exit__(
@@ -160,6 +161,7 @@ class SkipInit(TorchFunctionMode):
     ) -> None:
         """Leave the mode. Skipping the initialisation is unsafe if anything has drawn from the CPU's generator."""
         super().__exit__(exc_type, exc_val, exc_tb)
+        NEEDS_VALUES.reset(self._token)
         self.is_safe = self.is_safe and torch.equal(self._rng_state, torch.get_rng_state())
 
     def __torch_function__(

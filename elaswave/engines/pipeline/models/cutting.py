@@ -153,13 +153,20 @@ class CutLM:
         return why
 
 
-def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping[str, nn.Module] | None = None) -> Any:
+def shell_of(
+    model: nn.Module,
+    parts: PartNames,
+    name: str,
+    substitutes: Mapping[str, nn.Module] | None = None,
+    unfilled: Collection[nn.Parameter] = (),
+) -> Any:
     """Return a copy of the model that computes only the layer `name`; the other layers pass activations through.
 
     The copy has no parameters but those of that layer.
 
     Args:
         substitutes: by name, modules to use in place of copies of the layer's submodules.
+        unfilled: parameters whose copies get no values, and so take no memory until they are written.
     """
     replacements = dict(substitutes or {})
     if not parts.blocks:
@@ -183,6 +190,7 @@ def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping
     if listed:
         memo[id(model.get_submodule(listed[0].rpartition(".")[0])._modules)] = blocks
     with torch._C.DisableTorchFunction():  # `SkipInit` would count the copying as a read of parameters
+        memo |= {id(weight): nn.Parameter(torch.empty_like(weight), weight.requires_grad) for weight in unfilled}
         shell = copy.deepcopy(model, memo)
         blocks |= {path.rpartition(".")[2]: copy.deepcopy(model.get_submodule(path), memo) for path in listed}
     _avoid_reentrant_checkpoints(shell)

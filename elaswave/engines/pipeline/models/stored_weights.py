@@ -7,7 +7,7 @@ transformers converts them, as in `from_pretrained`, but gets only the tensors t
 import contextlib
 import copy
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from torch import nn
 from elaswave.base.grouping import grouped
 from elaswave.base.patches import Patch
 from elaswave.engines.pipeline.models import hub
+from elaswave.engines.pipeline.models.transformer import NEEDS_VALUES
 from elaswave.errors import ConfigError
 from elaswave.state.slices import Slice, part_of
 
@@ -83,12 +84,22 @@ class StoredWeights:
         model._adjust_missing_and_unexpected_keys(report)
         self._check(report)
 
+    def has_all(self, names: Iterable[str]) -> bool:
+        return all(name in self._stored_as for name in names)
+
+    def spare_initialization(self, model: nn.Module) -> None:
+        """Let transformers skip those modules of a copy of the model for which `fill` has all values."""
+        for path, module in model.named_modules():
+            if self.has_all(name for name, _ in (*module.named_parameters(path), *module.named_buffers(path))):
+                vars(module)["_is_hf_initialized"] = True
+
     def fill(self, module: nn.Module, name: str, experts: Mapping[str, Slice]) -> None:
         """Copy the stored values into the parameters and buffers of `module`, whose path in the model is `name`.
 
         Of the weights in `experts`, only these slices are read and written.
         """
-        tensors = {f"{name}.{key}": value for key, value in (*module.named_parameters(), *module.named_buffers())}
+        parameters = module.named_parameters() if NEEDS_VALUES.get() else ()
+        tensors = {f"{name}.{key}": value for key, value in (*parameters, *module.named_buffers())}
         with torch.no_grad():
             for key, value in self._values(tensors.keys() & self._stored_as.keys(), experts).items():
                 (experts[key].view_in(tensors[key]) if key in experts else tensors[key]).copy_(value)
@@ -122,9 +133,12 @@ class StoredWeights:
         names = model.state_dict()
         # For each stored tensor, the first of the model's tensors that it is a part of. All are in one module.
         self._name_of = dict[str, str]()
+        self._only_renamed = set[str]()  # stored tensors that the model takes as they are
         for key in self._file_of:
-            name, _ = loading.rename_source_key(key, renamings, converters, model.base_model_prefix, names)
+            name, converter = loading.rename_source_key(key, renamings, converters, model.base_model_prefix, names)
             self._name_of[key] = name if name in names else key
+            if converter is None and quantizer is None:
+                self._only_renamed.add(key)
         return report
 
     def _check(self, report: Any) -> None:
@@ -148,6 +162,8 @@ class StoredWeights:
         stored = self._read([key for name, its_keys in keys.items() if name not in experts for key in its_keys])
         for name, part in experts.items():
             stored |= self._read_experts(keys[name], part)
+        if stored.keys() <= self._only_renamed:  # transformers would go through the whole model for each layer
+            return {name: stored[keys[self._stored_as[name]][0]] for name in names}
         self._reshape(experts, Slice.shape_of)
         with silenced():
             report = self._convert(stored, "cpu")

@@ -4,6 +4,7 @@ import gc
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 import torch
@@ -13,8 +14,9 @@ from support.lazy import Lazy, needs
 
 from elaswave.base.heap import live_instances
 from elaswave.config import Model
+from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models.huggingface import from_path
-from elaswave.engines.pipeline.models.stored_weights import find_weight_files
+from elaswave.engines.pipeline.models.stored_weights import StoredWeights, find_weight_files
 from elaswave.errors import ConfigError
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
@@ -76,6 +78,30 @@ def test_a_block_needs_no_file_of_other_layers_and_leaves_nothing_in_memory(kind
     for _ in range(2):
         check(build(), BLOCK, stock)
     assert bytes_of_tensors() == before
+
+
+@pytest.mark.parametrize(("kind", "num_converted"), [("llama", 0), ("qwen3_moe", 1)])
+def test_a_start_reads_a_block_once_and_draws_no_weights_for_it(kind: str, num_converted: int, tmp_path, monkeypatch):
+    stored = saved(tmp_path, kind)
+    layers = Layers(from_path(Model(name="transformers", path=str(tmp_path), sequence_length=12)), seed=0)
+    number = layers.names.index(BLOCK)
+    unit = layers.parameter_table.layers_by_unit.index((number,))
+    spies = {
+        name: create_autospec(method, side_effect=method)
+        for name, method in vars(StoredWeights).items()
+        if name in ("_read", "_convert")
+    }
+    for name, spy in spies.items():
+        monkeypatch.setattr(StoredWeights, name, spy)
+    layers.initial_values(unit)
+    layers.build_for_computation(number, torch.float32)
+    read = [key for call in spies["_read"].call_args_list for key in call.args[1]]
+    assert sorted(read) == sorted(key for key in stored if key.startswith(f"{BLOCK}."))
+    assert spies["_convert"].call_count == num_converted
+    build = layers_in(tmp_path)[BLOCK]
+    before = torch.get_rng_state()
+    build()
+    assert torch.equal(torch.get_rng_state(), before)
 
 
 def test_the_files_are_checked_without_reading_a_value(tmp_path: Path):
