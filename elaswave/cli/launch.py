@@ -93,6 +93,8 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     is_auto = config.checkpoint.resume == folders.AUTO  # then earlier runs may say how the data are to be read
     run = run_folder.future_folder(parent, config.run.name) if is_auto else None
     config = complete(config, run)
+    if config.model.revision:  # so that no worker asks the Hub again
+        overrides = [*overrides, f"--model.revision={config.model.revision}"]
     preflight.check_config(config)
     check_workers(config, max(arguments.workers, config.elasticity.min_workers))
     overrides = [*overrides, *_resume_override(config)]

@@ -25,6 +25,7 @@ from elaswave.launch import bootstrap
 QUIET_S = 3.0  # after this time, a message says what the command waits for
 USER_CODE_TIMEOUT_S = 120.0  # timeout for the user's own code; after it the job starts without the result
 EXIT_TIMEOUT_S = 5.0
+SHORT_TEXT_BYTES = 1 << 20  # are tokenized in about the time that another process takes to start
 READING = "reading the data of the config once, before the workers start"
 TESTING = "testing the classes of the config once, before the workers start"
 Trial = Callable[[Config], None]
@@ -47,8 +48,10 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
 
 
 def _is_slow(config: Config, source: Source) -> bool:
-    """Return whether opening data of this source imports large packages, and may take long."""
-    return source.kind == "datasets" or (source.kind == "text" and bool(config.data.tokenizer))
+    """Return whether opening data of this source imports large packages, or may take long."""
+    if source.kind == "text" and config.data.tokenizer:
+        return sum(file.stat().st_size for file in sources.files_in(config, source)) > SHORT_TEXT_BYTES
+    return source.kind == "datasets"
 
 
 def _tokenize(config: Config) -> None:

@@ -5,6 +5,7 @@ is the worker.
 """
 
 import contextlib
+import gc
 import importlib
 import os
 import runpy
@@ -37,6 +38,7 @@ def main() -> None:
     if package := sys.argv[0].rpartition(".")[0]:
         with without_garbage_collection(), contextlib.suppress(ImportError):  # which is raised again below
             importlib.import_module(package)
+            gc.freeze()  # or the next collections would each go through all that was imported
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 

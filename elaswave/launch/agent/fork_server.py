@@ -38,7 +38,7 @@ from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import fork_with_threads, is_readable, kill_session, parent_pid
 from elaswave.launch import bootstrap
 from elaswave.launch.agent import started_script
-from elaswave.launch.agent.started_script import PYTHON, UNKNOWN_VARIABLE, StartedScript
+from elaswave.launch.agent.started_script import PROGRESS, PYTHON, UNKNOWN_VARIABLE, StartedScript
 from elaswave.launch.launch_settings import COUNTS_WITH_NVML
 from elaswave.launch.worker import exit_report, hidden_output, late_compiler
 from elaswave.launch.worker.exit_report import NODE_SOCKET
@@ -66,7 +66,7 @@ PRELOADED_MODULES = (
     "elaswave.engines.pipeline.models.build",
 )
 """What every worker needs, also that of a config."""
-SCRIPT_MODULES = ("elaswave.launch.unedited.hooks", "elaswave.job", "elaswave.engines.loop.engine")
+SCRIPT_MODULES = ("elaswave.launch.unedited.hooks", "elaswave.job", "elaswave.engines.loop.engine", PROGRESS)
 """What the workers of scripts need besides."""
 EARLY_PREFIXES = (
     *("FX_", "KINETO_", "PYTHON", "PYTORCH_", "TORCH"),

@@ -49,9 +49,20 @@ from elaswave.launch.worker.late_compiler import COMPILER
 from elaswave.launch.worker.original_modules import OriginalModules
 from elaswave.launch.worker.script_facts import FACTS_VARIABLE, ScriptFacts, facts_about, original_of
 from elaswave.launch.worker.unused_settings import script_arguments
+from elaswave.run.telling import is_followed
 
 PYTHON = (sys.executable, "-u")
 SANDBOX_ENTRY = "elaswave.launch.write_sandbox.entry"
+PROGRESS = "elaswave.reports.console"
+TRANSFORMERS_MODULES = (
+    "elaswave.engines.pipeline.models.huggingface",
+    "transformers.AutoModelForCausalLM",
+    "transformers.GenerationMixin",
+    "transformers.PreTrainedModel",
+    "transformers.quantizers.auto",
+    "huggingface_hub.get_cached_repo_tree",
+)
+"""Most of what a worker imports for a model of transformers, which takes longer than torch itself."""
 FILES_MAX = 100
 SOURCE_BYTES_MAX = 1 << 20
 UNKNOWN_VARIABLE = "*"  # stands for variables whose names are not in the text
@@ -223,6 +234,10 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
         config = load_command(words, TRAINER_MODULE)
         if config.checkpoint.every_steps or config.checkpoint.save_last:
             yield "elaswave.state.checkpoint.tensors"
+        if config.run.progress and not is_followed():
+            yield PROGRESS
+        if config.model.name == "transformers":
+            yield from TRANSFORMERS_MODULES
         if config.training.activation_checkpointing:
             yield COMPILER
         if names_user_code(config):

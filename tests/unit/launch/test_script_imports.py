@@ -42,11 +42,13 @@ def test_a_toolkit_of_lightning_is_not_imported_ahead(required, is_ahead, tmp_pa
         ("--checkpoint.every_steps=5", ("elaswave.state.checkpoint.tensors",)),
         ("--training.activation_checkpointing=true --checkpoint.save_last=false", ("torch._dynamo",)),
         ("--checkpoint.save_last=false --model.name=mine:Model", (started_script.SANDBOX_ENTRY,)),
+        ("--checkpoint.save_last=false --run.progress=true", (started_script.PROGRESS,)),
+        ("--checkpoint.save_last=false --model.name=transformers --model.path=x", started_script.TRANSFORMERS_MODULES),
         ("--wrong.setting=1", ()),
     ],
 )
 def test_what_the_trainer_needs_for_its_settings(tmp_path: Path, settings: str, found: tuple[str, ...]):
-    (tmp_path / "config.toml").write_text("")
+    (tmp_path / "config.toml").write_text("run.progress = false")
     words = ["-m", "elaswave.train", "--config", str(tmp_path / "config.toml"), *settings.split()]
     assert StartedScript(words).imports.modules == found
 

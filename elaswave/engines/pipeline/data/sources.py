@@ -146,19 +146,19 @@ def _tokenizer_file(config: Config) -> str:
 
 def check_untrained(config: Config) -> None:
     """Raise ConfigError if one of the files of a held-out source is trained, too."""
-    held_out = {file: source for source in held_out_sources(config) for file in _files_in(config, source)}
+    held_out = {file: source for source in held_out_sources(config) for file in files_in(config, source)}
     if not held_out:
         return
     by_real_path = {file.resolve(): source for file, source in held_out.items()}
     names = {file.name for file in (*held_out, *by_real_path)}  # resolving thousands of shards would take long
     for source in trained_sources(config):
-        for file in _files_in(config, source):
+        for file in files_in(config, source):
             if file.name in names and (other := by_real_path.get(file.resolve())):
                 why = f"{file} would be held out, but {source.key} trains it; name other files in one of them"
                 raise ConfigError(other.key, other.path, why)
 
 
-def _files_in(config: Config, source: Source) -> list[Path]:
+def files_in(config: Config, source: Source) -> list[Path]:
     if source.kind not in FILE_SOURCES:
         return []
     split = config.data.held_out_split if source.is_held_out else TRAIN
