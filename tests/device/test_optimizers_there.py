@@ -45,7 +45,7 @@ def test_steps(name: str):
     random = torch.Generator().manual_seed(1)
     weights = torch.randn(there.num_elements, generator=random)
     for one in (there, here):
-        one.initialise(weights)
+        one.initialise([weights])
     before = pretend.counts()
     for number in range(6):
         gradient = torch.randn(there.num_elements, generator=random)
@@ -61,7 +61,7 @@ def test_a_snapshot_passes_through_the_device_in_blocks_while_the_host_goes_on(n
     monkeypatch.setattr(stepper, "DEVICE_BLOCK", 300)
     rule = decaying(SOME[name], ((0, 300), (301, 650)), SIZE, lambda step: 1e-2)
     owner = make_shard(rule, RANGES, DEVICE)
-    owner.initialise(torch.randn(owner.num_elements))
+    owner.initialise([torch.randn(owner.num_elements)])
     snapshot = ShardSnapshot(RANGES, rule.schema.kinds, rule, DEVICE)
     snapshot.other_slot.raw.copy_(owner.state().raw)
     snapshot.accept(0, owner.state().scalars)

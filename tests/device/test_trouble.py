@@ -78,7 +78,7 @@ def test_a_recovery_that_waits_for_a_device_hears_of_a_newer_view():
         job.member.communicator.attach(heard, partial(_hear, job, heard))
         shard = make_shard(rule, ((0, 64),), job.device)
         assert isinstance(shard, DeviceOptimizer)
-        shard.initialise(torch.ones(64))
+        shard.initialise([torch.ones(64)])
         shard.step(Update(version=1, rows=[torch.ones(64, device=job.device)]))
         _hang(heard)
         with pytest.raises(PeerLost):

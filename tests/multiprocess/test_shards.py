@@ -129,7 +129,7 @@ def train_until_lost(me: Rank, held: Held, *, repeat: bool) -> None:
 def reference() -> int:
     """Digest after seven steps of one worker."""
     optimizer = ShardedOptimizer(RULE, ((0, SIZE),))
-    optimizer.initialise(torch.linspace(-1, 1, SIZE))
+    optimizer.initialise([torch.linspace(-1, 1, SIZE)])
     for step in range(1, 8):
         step_shard(optimizer, gradient(step), SCALE)
     return digest(optimizer.ranges, optimizer.state().tensors)
@@ -143,7 +143,7 @@ def body(me: Rank, *, repeat: bool) -> dict:
     else:
         group = me.enter()
         held = Held(group)
-        held.optimizer.initialise(pick(torch.linspace(-1, 1, SIZE), held.optimizer.ranges))
+        held.optimizer.initialise([pick(torch.linspace(-1, 1, SIZE), held.optimizer.ranges)])
         held.snapshots.start_state(held.optimizer.state())
         held.snapshots.finish()
         with pytest.raises(PeerLost):

@@ -45,7 +45,7 @@ def step_shard(shard: ShardedOptimizer, gradient: torch.Tensor, scale: float = 1
 def check_moved_shard(rule: Any, whole: nn.Parameter, steps: list[torch.Tensor], moment: int) -> Any:
     """Check that a shard that is cut out after `moment` steps ends with the bits of `whole`, and return its state."""
     before = ShardedOptimizer(rule, ((0, 200),))
-    before.initialise(fresh(200).detach())
+    before.initialise([fresh(200).detach()])
     for gradient in steps[:moment]:
         step_shard(before, gradient)
     after = ShardedOptimizer(rule, ((30, 90), (121, 150)))

@@ -70,7 +70,7 @@ class Members:
         self.reported: list[tuple[int, int, bool]] = []
         self.optimizers = [ShardedOptimizer(self.rule, ranges) for ranges in layout.shards]
         for optimizer in self.optimizers:
-            optimizer.initialise(pick(torch.linspace(-1, 1, SIZE), optimizer.ranges))
+            optimizer.initialise([pick(torch.linspace(-1, 1, SIZE), optimizer.ranges)])
         self.connect(copies)
 
     def connect(self, copies: int = 2) -> None:

@@ -1,7 +1,7 @@
 """Chooses the version of the state that a recovery restores, and finds where it is."""
 
 import contextlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -35,7 +35,7 @@ from elaswave.state.numerics.digests import combine, fingerprint
 from elaswave.state.zero.interleaved_layout import Layout, cut
 from elaswave.state.zero.optimizer import make_shard
 from elaswave.state.zero.remap import Part
-from elaswave.state.zero.schema import UpdateRule
+from elaswave.state.zero.schema import MASTER, UpdateRule
 from elaswave.state.zero.snapshot_ring import LostState, RestorePlan, ShardOffer, choose
 from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
 
@@ -174,8 +174,9 @@ class OriginChooser:
             align_buffers(layers, self._member.world(), reports.buffer_reports)
             align_weights(layers.whole, self._member.world(), reports.buffer_reports)
             shards.optimizer.initialise(
-                _initial_shard(layers, self._member.world(), shards.layout.ranges(shards.index))
+                _initial_weights(layers, self._member.world(), shards.layout.ranges(shards.index))
             )
+        self._compute_with_master_weights(shards, version)
         self._stage.trial_step = version + 1
         return Origin(
             version=version,
@@ -189,6 +190,17 @@ class OriginChooser:
             name=name,
             filled=shards,
         )
+
+    def _compute_with_master_weights(self, shards: LocalShards, version: int) -> None:
+        """Give the layers that no other worker holds views of the master weights, as `gather_weights` does later."""
+        master = shards.optimizer.state(version).tensors[MASTER]
+        sizes = shards.layout.unit_sizes
+        for number, pieces in shards.layout.pieces(shards.index):
+            units, members = shards.layout.buckets[number]
+            if len(members) == len(pieces) == 1 and master.dtype is self._stage.weights.dtype:
+                views = master[slice(*pieces[0])].split([sizes[unit] for unit in units])
+                for unit, view in zip(units, views, strict=True):
+                    self._stage.weights.put(unit, view, version)
 
     def _origin_in_members(self, decision: RestorePlan, reports: RecoveryReports) -> Origin:
         """Describe where the state to restore lies among the survivors, with the shards of it that this worker has."""
@@ -219,17 +231,15 @@ class OriginChooser:
         )
 
 
-def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> torch.Tensor:
-    """Return the initial values of this worker's shard in float32, building one layer at a time."""
-    pieces = list[torch.Tensor]()
+def _initial_weights(layers: Layers, group: Group, ranges: Sequence[Range]) -> Iterator[torch.Tensor]:
+    """Yield the initial values of this worker's shard piece by piece, building one layer at a time. Collective."""
     fingerprints = list[int]()  # a fingerprint of each unit's values, which members compare
     for unit, (start, stop) in enumerate(layers.parameter_table.unit_bounds):
         wanted = intersect(ranges, [(start, stop)])
         values = layers.initial_values(unit) if wanted else torch.empty(0, dtype=torch.float32)
-        pieces += [values[first - start : last - start] for first, last in wanted]
+        yield from (values[first - start : last - start] for first, last in wanted)
         fingerprints += fingerprint(values)
     compare_fingerprints(layers, group, fingerprints)
-    return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
 
 
 def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:

@@ -1,6 +1,7 @@
 """A shard migrates in the background: it is unpacked when it arrives, and waited for only when it is needed."""
 
 from collections.abc import Callable
+from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any
 
@@ -141,6 +142,18 @@ def test_new_pages_are_allocated_in_the_background_before_the_shard_arrives(thre
     go_on_until(moving, log, "3 bytes")
     assert [entry for entry in log if "bytes" in entry] == ["4 bytes", "3 bytes"]
     assert moving.state < MigrationState.UNPACKING
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_a_filled_shard_is_copied_only_when_the_pages_of_its_snapshot_are_there(thread, log, monkeypatch, is_awaited):
+    monkeypatch.setattr("elaswave.engines.pipeline.migration.PREFAULT_BYTES", 4)
+    monkeypatch.setattr("elaswave.engines.pipeline.migration.touch_pages", lambda piece: log.append(f"{len(piece)}"))
+    thread = SimpleNamespace(submit=lambda task: Future()) if is_awaited else thread  # which never comes to it
+    moving = Migration(FakeShards(log), VERSION, thread, new_memory=[torch.empty(7, dtype=torch.uint8)])
+    if is_awaited:
+        moving.await_shard()
+    go_on_until(moving, log, "copy state")
+    assert log == ["4", "3", "copy state"]
 
 
 def test_the_wait_for_a_shard_is_counted(thread, log):

@@ -45,7 +45,7 @@ def test_digests_of_a_step_are_those_of_both_versions(monkeypatch, shard: str, r
     ranges: tuple[Range, ...] = SHARDS[shard]
     optimizer = ShardedOptimizer(RULES[rule], ranges)
     size = optimizer.num_elements
-    optimizer.initialise(torch.randn(size))
+    optimizer.initialise([torch.randn(size)])
     for version in (1, 2):  # the second has weights to start from
         old = digest(ranges, optimizer.state().tensors)
         digests = StepDigests(UNITS, dtype)

@@ -112,7 +112,7 @@ def rule(name: str) -> UpdateRule:
 
 def sharded(name: str, ranges) -> ShardedOptimizer:
     optimizer = ShardedOptimizer(rule(name), ranges)
-    optimizer.initialise(pick(initial(), ranges))
+    optimizer.initialise([pick(initial(), ranges)])
     return optimizer
 
 
@@ -191,7 +191,7 @@ def test_a_gradient_may_be_fixed_point_sums(name: str):
     states = []
     for given in (gradient, (gradient.double() * 2.0**-44).float()):
         optimizer = ShardedOptimizer(rule(name), ((10, 90),))
-        optimizer.initialise(pick(initial(), ((10, 90),)))
+        optimizer.initialise([pick(initial(), ((10, 90),))])
         step_shard(optimizer, given, 0.5)
         states.append(optimizer.state().raw)
     assert torch.equal(*states)
@@ -265,7 +265,7 @@ def test_blocks_change_nothing_with_frozen_and_lagging_weights_and_weights_to_st
     for block in (SIZE, 50, 299):
         monkeypatch.setattr(stepper, "HOST_BLOCK", block)
         optimizer = ShardedOptimizer(with_frozen, ((0, SIZE),))
-        optimizer.initialise(initial())
+        optimizer.initialise([initial()])
         for step in range(1, 7):
             rows = [gradient(step)]
             rows += [optimizer.state().tensors[MASTER] / 2] if step % 3 == 1 else []
@@ -293,7 +293,7 @@ def test_unknown_versions_are_errors():
     optimizer = ShardedOptimizer(rule("sgd"), ((0, 4),))
     with pytest.raises(KeyError):
         optimizer.state()
-    optimizer.initialise(torch.zeros(4))
+    optimizer.initialise([torch.zeros(4)])
     with pytest.raises(KeyError, match="version 1 is not here"):
         optimizer.state(1)
     step_shard(optimizer, torch.ones(4))
