@@ -42,6 +42,7 @@ RULES = {
 @pytest.mark.parametrize("shard", SHARDS)
 def test_digests_of_a_step_are_those_of_both_versions(monkeypatch, shard: str, rule: str, block: int, dtype):
     monkeypatch.setattr(stepper, "HOST_BLOCK", block)
+    monkeypatch.setattr(stepper, "SINGLE_PASS_FACTOR", 1)
     ranges: tuple[Range, ...] = SHARDS[shard]
     optimizer = ShardedOptimizer(RULES[rule], ranges)
     size = optimizer.num_elements
