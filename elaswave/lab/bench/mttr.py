@@ -274,7 +274,7 @@ USUAL = (ELASWAVE, TORCHFT_TUNED, RESTART)
 ENGINES = (LOOP, SHARDED, PIPELINE)
 BY_SIZE = (*ENGINES, TORCHFT_TUNED, RESTART)
 GOAL_MILLIONS = 100  # from this size on, the time lost has goals:
-SHARES_OF_TORCHFT = {SHARDED: 0.6, LOOP: 0.35, PIPELINE: 0.15}
+SHARES_OF_TORCHFT = {SHARDED: 0.6, LOOP: 0.35, PIPELINE: 0.08}
 SHARDED_STEPS_LOST = 1.4
 WARM_MILLIONS = 100  # parameters times steps before a fault
 PAGE_WIDTH = 260  # characters in a line of mttr.html
@@ -310,7 +310,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds, from a rough time per job of four workers that grows with the model."""
     fitting = [millions for millions in arguments.sizes if not sizes.lack_of_memory(millions, min(arguments.workers))]
-    jobs_s = sum(15 + 0.35 * millions * arguments.batches for millions in fitting or [0]) * sum(arguments.workers) / 4
+    jobs_s = sum(15 + 0.45 * millions * arguments.batches for millions in fitting or [0]) * sum(arguments.workers) / 4
     rounds = len(arguments.faults) * arguments.repetitions
     return jobs_s * len(arguments.contenders) * rounds + 3 * sum(arguments.growth)
 
@@ -372,7 +372,7 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
             baseline = beside if (beside := CONTENDERS[name].baseline) in contenders else ELASWAVE
             if name == baseline or baseline not in contenders:
                 continue
-            for metric in ("mttr_s", "stall_s"):
+            for metric in ("mttr_s", "stall_s", "lost_s"):
                 if pairs := _ratios(contender_rows, contenders[baseline], metric):
                     result.ratios[f"{label} / {baseline}, {metric}"] = spread(pairs)
         result.targets += _targets_by_size(title, contenders)

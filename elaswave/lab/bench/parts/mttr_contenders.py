@@ -26,9 +26,10 @@ class ElasWaveJob(LoggedJob):
     """A program in a job of ElasWave, of one torchrun or two, with as many warm spares as the config says."""
 
     kinds_with_replacement = (*jobs.KINDS_WITH_REPLACEMENT, FaultKind.HANG)
-    # Steps 1, 2, 4 and 8 have extra checks: they are neither typical, nor a cost of the fault. In steps 2 to 5, a
-    # pipeline's standby may still be allocating its pages.
-    fewest_warm_steps = 11
+    # The first steps are neither typical, nor a cost of the fault: 1, 2, 4 and 8 have extra checks, and a pipeline's
+    # standby allocates its pages meanwhile. Taken for healthy, they would make the time lost look shorter.
+    FIRST_STEPS = 8
+    fewest_warm_steps = FIRST_STEPS + 3
 
     def __init__(self, config: Config, workers: int, program: str) -> None:
         """Describe a job under ElasWave whose workers run the training `program`, without starting it."""
@@ -66,7 +67,7 @@ class ElasWaveJob(LoggedJob):
             # what survivors had computed of the step that was hit is kept: it goes on with the new view
             super()._observe(event if is_same_epoch else {**event, "step_s": 0.0})
             has_checks = bool(event.get("rechecked")) or event["step"].bit_count() == 1  # steps 1, 2, 4, 8, ...
-            self._commits[-1] = replace(self._commits[-1], has_checks=has_checks)
+            self._commits[-1] = replace(self._commits[-1], has_checks=has_checks or event["step"] <= self.FIRST_STEPS)
 
     def ready(self) -> bool:
         return self._num_ready_standbys >= self._nodes * self._config.elasticity.spares
