@@ -51,7 +51,8 @@ class Stock:
             size = -(-num_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
             self._taken_bytes += size
             piece = memoryview(self._memory)[start : start + num_bytes]
-            weakref.finalize(piece, self._memory.madvise, mmap.MADV_DONTNEED, start, size).atexit = False
+            finalizer = weakref.finalize(piece, self._memory.madvise, mmap.MADV_DONTNEED, start, size)
+            finalizer.atexit = False  # or the memory would be zeroed while a last checkpoint is written from it
             return piece
 
     def close(self) -> None:

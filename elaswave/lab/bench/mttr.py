@@ -15,7 +15,7 @@ worst case for an engine that repeats the step. The time goes into the following
 - A replacement touches its memory for the first time, mostly 1.0 to 1.5 s per GB on a virtual Xeon. A pipeline's
   standby has done that while it waited.
 - A pipeline repeats the failed worker's batches, the reduction and the update, unless that worker had sent its
-  gradient.
+  gradient. While gradients are being sent, they overwrite everyone's sums, so a kill then repeats the whole step.
 - In a script's own loop, the replacement replays on the survivors' cores; they complete up to two steps without it.
 - A sharded job waits for the replay, restores the shards and the script's values, and repeats the interrupted step.
 
