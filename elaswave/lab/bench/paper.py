@@ -35,7 +35,7 @@ PARTS = {
     "recovery-10": "mttr --sizes 10 --repetitions 1",
     "recovery-100": "mttr --sizes 100 --repetitions 1",
 }
-DEFAULT_PARTS = ("simulated", "communicator", "migration")  # the others take minutes, or download a model
+DEFAULT_PARTS = ("simulated", "communicator")  # the others take minutes, or download a model
 ALL = "all"
 PAGE = "paper.html"
 TABLE = "paper.md"
@@ -48,7 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--folder", type=Path, metavar="FOLDER", help=about)
     about = (
         f"what to measure, even again: some of {', '.join(PARTS)}, or none; {ALL}: all that the folder lacks "
-        "(default: those of the first three that it lacks)"
+        "(default: those of the first two that it lacks)"
     )
     parser.add_argument("--parts", nargs="*", choices=[*PARTS, ALL], metavar="PART", help=about)
 
