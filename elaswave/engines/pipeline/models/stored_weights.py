@@ -167,10 +167,12 @@ class StoredWeights:
         self._reshape(experts, Slice.shape_of)
         with silenced():
             report = self._convert(stored, "cpu")
+        loaded = self._stored_as.keys() - report.missing_keys
         report.missing_keys &= wanted
         self._check(report)
-        values = self._model.state_dict()
-        self._model.to_empty(device="meta")
+        values = {name: self._model.get_parameter_or_buffer(name).detach() for name in wanted}
+        for path in {name.rpartition(".")[0] for name in loaded}:  # not the whole model, as each layer comes here
+            self._model.get_submodule(path).to_empty(device="meta", recurse=False)
         self._reshape(experts, Slice.whole_shape)
         return {name: values[self._stored_as[name]] for name in names}
 

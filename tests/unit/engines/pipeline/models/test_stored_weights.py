@@ -9,7 +9,7 @@ from unittest.mock import create_autospec
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from support.huggingface import save_config
+from support.huggingface import SHAPE, save_config
 from support.lazy import Lazy, needs
 
 from elaswave.base.heap import live_instances
@@ -102,6 +102,20 @@ def test_a_start_reads_a_block_once_and_draws_no_weights_for_it(kind: str, num_c
     before = torch.get_rng_state()
     build()
     assert torch.equal(torch.get_rng_state(), before)
+
+
+def test_a_converted_block_resets_as_many_modules_in_a_model_of_any_depth(tmp_path: Path, monkeypatch):
+    apply = create_autospec(torch.nn.Module._apply, side_effect=torch.nn.Module._apply)
+    monkeypatch.setattr(torch.nn.Module, "_apply", apply)
+    counts = []
+    for blocks in (2, 6):
+        monkeypatch.setitem(SHAPE, "num_hidden_layers", blocks)
+        saved(tmp_path, "qwen3_moe")
+        build = layers_in(tmp_path)[BLOCK]
+        apply.reset_mock()
+        build()
+        counts.append(apply.call_count)
+    assert counts[0] == counts[1] > 0
 
 
 def test_the_files_are_checked_without_reading_a_value(tmp_path: Path):
