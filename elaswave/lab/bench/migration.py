@@ -95,10 +95,11 @@ def contenders_of(arguments: argparse.Namespace) -> tuple[str, ...]:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
-    """Estimate the bench's run time in seconds: for each width, a rough start-up time plus the steps of all moves."""
+    """Estimate the bench's run time in seconds: for each width, the steps of all moves, and work on the weights."""
     step_s = 0.2 + 15e-3 * arguments.layer_ms * arguments.layers / STAGES / 2
     steps = LAYOUTS * STEPS_PER_MOVE * (len(contenders_of(arguments)) * arguments.repetitions + 1)
-    return len(arguments.widths) * (25 + steps * step_s)
+    matrices = 12 * arguments.layers * arguments.workers // STAGES  # of width^2 weights, in a job
+    return sum(steps * step_s + 0.53e-6 * matrices * width**2 for width in arguments.widths)
 
 
 def run(arguments: argparse.Namespace) -> Result:
