@@ -95,7 +95,8 @@ def test_an_update_arrives_in_the_spent_sums_and_only_the_next_gradient_waits_fo
         receives[0][1].copy_(sends[0][1])
 
     with pretend.no_waits():
-        sums.take_back(snapshots.send_update_on_device(update, len(gradient), echo, sums.lend(), HostCopies(DEVICE)))
+        arrived = snapshots.send_update_on_device(update, len(gradient), "ab", echo, sums.lend(), HostCopies(DEVICE))
+        sums.take_back(arrived)
         sums.begin()
         sums.sums[0,].add(torch.ones(room, device=DEVICE))
     assert sums.sums[0,].source.tolist() == [1] * room
@@ -108,3 +109,27 @@ def same(one: ShardedOptimizer, other: ShardedOptimizer) -> bool:
     assert mine.scalars == theirs.scalars
     assert MASTER in mine.tensors
     return all(torch.equal(mine.tensors[name], theirs.tensors[name]) for name in theirs.tensors)
+
+
+def test_a_holder_passes_an_update_on_to_the_other_holder_on_its_host(monkeypatch):
+    monkeypatch.setattr(stepper, "DEVICE_BLOCK", 300)
+    rule = decaying(AdamW, ((0, 300),), SIZE, lambda step: 1e-2)
+    own_gradient, arriving = torch.randn(2, count(RANGES))
+    make = lambda _: ShardSnapshot(RANGES, rule.schema.kinds, rule, DEVICE)  # noqa: E731
+    group = FakeNetwork(["a", "b", "c"]).groups[1]
+    snapshots = Snapshots(group, layout_epoch=1, holders=[[1, 2], [0], [0]], make_snapshot=make)
+    blocks = iter(arriving.split(300))
+    sent = {0: [], 2: []}
+
+    def shift(sends, receives):
+        for peer, block in sends:
+            sent[peer].append(block.cpu())
+        for _, block in receives:
+            block.copy_(next(blocks))
+
+    update = Update(version=1, rows=[own_gradient.to(DEVICE)])
+    snapshots.send_update_on_device(update, len(arriving), "xyy", shift, lambda _: None, HostCopies(DEVICE))
+    snapshots.await_steps()
+    assert torch.equal(torch.cat(sent[0]), own_gradient)
+    assert torch.equal(torch.cat(sent[2]), arriving)
+    assert torch.equal(snapshots.copies[0].update.rows[0], arriving)

@@ -59,7 +59,7 @@ def reduce_shard(
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))
         addends = gradients.sums[key].source
-        is_sum = backend is group and group.size == 1 and addends.is_cpu and other_sums is None  # so it needs no copy
+        is_sum = group.size == 1 and addends.device == shard.device and other_sums is None  # so it needs no copy
         if audit is not None:
             _audit_parts(audit, addends, shards.layout.spans(number), members)
         with backend.reducing(addends, all_blocks) as reduce_next:

@@ -37,6 +37,7 @@ Runs = Sequence[torch.Tensor]  # for each parameter group (s, 2) int64: where it
 HOST_BLOCK = 1 << 19  # elements that are stepped at a time
 SINGLE_PASS_FACTOR = 4  # blocks for a `step_shard` are larger: their Python calls cost more than the cache saves
 DEVICE_BLOCK = 1 << 24
+OWN_SHARD_FACTOR = 2  # a device would wait for the launches of smaller blocks; no activations need its memory then
 TRIAL_ELEMENTS = 4096  # of each parameter group
 TRIAL_STEPS = 2
 
@@ -74,11 +75,14 @@ class Cohort(NamedTuple):
 class Stepper:
     """Steps states of the elements `ranges`, computing on `device`."""
 
-    def __init__(self, rule: UpdateRule, ranges: Sequence[Range], device: torch.device = CPU) -> None:
+    def __init__(
+        self, rule: UpdateRule, ranges: Sequence[Range], device: torch.device = CPU, *, is_snapshot: bool = False
+    ) -> None:
         self._rule = rule
         self._device = device
         host_block = HOST_BLOCK * SINGLE_PASS_FACTOR if rule.steps_shards else HOST_BLOCK
-        self._block_size = host_block if device == CPU else DEVICE_BLOCK
+        device_block = DEVICE_BLOCK if is_snapshot else DEVICE_BLOCK * OWN_SHARD_FACTOR
+        self._block_size = host_block if device == CPU else device_block
         # An empty shard has a block, too, as it keeps the optimizer's scalars.
         self._blocks = [join(block) for (block,) in blocks([ranges], self._block_size)] or [()]
         self._runs_by_block = lru_cache(maxsize=1)(self._find_runs)

@@ -11,7 +11,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from elaswave.errors import PeerLost
 from elaswave.state.numerics.digests import combine, digest
-from elaswave.state.zero import snapshots
+from elaswave.state.zero import snapshot_ring, snapshots
 from elaswave.state.zero.interleaved_layout import cut
 
 ALL_INEXACT = [(shard, holder) for shard in range(3) for holder in range(3) if shard != holder]
@@ -218,3 +218,28 @@ def test_a_scrub_does_not_wait_for_a_thread_that_has_other_work():
     for copy in holder.snapshots.copies.values():
         copy.begin_digest(1, Mock(submit=lambda *_: Future()))
     assert holder.damaged_snapshots(1) == [1]
+
+
+@pytest.mark.parametrize(("hosts", "copies"), [("aaaabbbb", 2), ("aaaaab", 2), ("abcd", 3), ("ab", 2), ("aab", 0)])
+def test_updates_reach_each_holder_by_hops_that_both_ends_know_and_enter_each_host_once(hosts: str, copies: int):
+    holders = snapshot_ring.holders(hosts, copies)
+    waiting = [
+        snapshots.Snapshots(Mock(rank=rank, size=len(hosts)), layout_epoch=1, holders=holders, make_snapshot=Mock).hops(
+            hosts
+        )
+        for rank in range(len(hosts))
+    ]
+    reached = [[owner] for owner in range(len(hosts))]
+    crossings = 0
+    while any(waiting):
+        due = [hop for rounds in waiting if rounds for hop in rounds[0]]
+        met = {hop for hop in due if due.count(hop) == 2}
+        assert met, "all members wait for each other"
+        for shard, sender, receiver in met:
+            assert sender in reached[shard]
+            reached[shard].append(receiver)
+            crossings += hosts[sender] != hosts[receiver]
+        remaining = ([[hop for hop in hops if hop not in met] for hops in rounds] for rounds in waiting)
+        waiting = [[*filter(None, rounds)] for rounds in remaining]
+    assert [sorted(members[1:]) for members in reached] == [*map(sorted, holders)]
+    assert crossings == sum(len({hosts[member] for member in members}) - 1 for members in reached)
