@@ -1,6 +1,7 @@
 """What jobs with groups import so that one exchange by NCCL leaves NaN, as an abort may; only `confirm` tells so.
 
-It happens to rank 0, once the file that SPOILS_EXCHANGE names exists, which is then removed.
+It happens to rank 0, once the file that SPOILS_EXCHANGE names exists, which is then removed. If its name is
+`counts`, an exchange of the routers' counts leaves large numbers instead, and nothing tells so.
 """
 
 import os
@@ -18,6 +19,11 @@ def spoilt_shift(self: Exchange, sends, receives) -> None:
     shift(self, sends, receives)
     order = Path(os.environ.get("SPOILS_EXCHANGE", "/"))
     backend = self._member.collective_backend
+    if order.name == "counts":
+        if self._member.rank == 0 and backend.is_on and receives[0][1].dtype is torch.int64 and order.is_file():
+            order.unlink()
+            receives[0][1].fill_(1 << 40)
+        return
     targets = [tensor for _, tensor in receives if tensor.is_floating_point()]
     if self._member.rank == 0 and targets and backend.is_on and not backend.is_on_probation and order.is_file():
         order.unlink()

@@ -18,9 +18,10 @@ from torch.nn import attention as attention_registry
 from elaswave.base import allocation
 from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline import restore, vote
-from elaswave.engines.pipeline.exchange import Exchange
 from elaswave.engines.pipeline.execution import boundary, loss, messages
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
+from elaswave.engines.pipeline.execution.mates import Mates
+from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
 from elaswave.engines.pipeline.recovery_reports import RecoveryReports
 from elaswave.errors import BenchError
 from elaswave.lab.playback import kernels, mirrored_workers
@@ -44,9 +45,9 @@ class Told:
     attention: str = ""
 
 
-def _wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a method by `wrapper`, which gets the original as its second argument."""
-    replace(owner, name, partialmethod(wrapper, getattr(owner, name)))
+def _wrap(owner: type, name: str, wrapper: Callable[..., Any], *arguments: object) -> None:
+    """Replace a method by `wrapper`, which gets the original as its second argument, and then these `arguments`."""
+    replace(owner, name, partialmethod(wrapper, getattr(owner, name), *arguments))
 
 
 def _replace_everywhere(function: Callable[..., Any], stand_in: Callable[..., Any]) -> None:
@@ -86,13 +87,14 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     _wrap(torch.Tensor, "numpy", _give_to_numpy)
     replace(RecoveryReports, "is_uncommitted_somewhere", lambda *_: False)
     replace(restore, "_inexact_placements", lambda *_: frozenset())  # all machines round alike
+    replace(SlicedLayers, "compare_with_whole", lambda *_: None)  # a trial before the first step, of seconds
     replace(loss, "MEAN_CHECKS_MAX", 0)  # a real job checks one micro-batch
     replace(attention, "_all_installed_for", lambda _: ["FA3"])
     replace(attention_registry, "activate_flash_attention_impl", partial(setattr, told, "attention"))
     _make_up_headers(setup, header, told)
     _record_messages()
-    _wrap(Exchange, "shift_among_mates", _shift_among_mirrors)
-    _wrap(torch.Tensor, "bincount", _count_evenly)
+    rows = setup.tokens // setup.batches * SHAPES[setup.model].active_experts
+    _wrap(Mates, "_read_sizes", _share_evenly, rows)
     return told
 
 
@@ -103,23 +105,11 @@ def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) ->
     return vote.Vote(losses=losses, correction=1.0, targets=round(targets), limbs=(0,) * LIMBS, digests=no_digests)
 
 
-def _shift_among_mirrors(
-    exchange: Exchange, original: Callable[..., None], sends: Messages, receives: Messages
-) -> None:
-    """Record an exchange within a group. Between hosts it is a round of messages, in which mates answer alike."""
-    if sends[0][1].is_meta:
-        original(exchange, sends, receives)
-        return
-    TRACE.block_host(Kind.COUNTS, Kind.COUNTS)
-    for (_, sent), (_, received) in zip(sends, receives, strict=True):
-        received.copy_(sent)
-
-
-def _count_evenly(choices: torch.Tensor, original: Callable[..., torch.Tensor], minlength: int) -> torch.Tensor:
-    """Count a router's choices as if it were perfectly balanced, if they are the zeros of the recorded device."""
-    if choices.any():
-        return original(choices, minlength=minlength)
-    return torch.full([minlength], len(choices) // minlength, device=choices.device)
+def _share_evenly(mates: Mates, original: Callable[..., Any], rows: int, table: torch.Tensor) -> Any:
+    """Record the read of a group's counts, and return the sizes for perfectly balanced routers of so many rows each."""
+    mates.interrupt = None  # the recorded device has only zeros
+    sizes = original(mates, table)
+    return ([rows // mates.size] * mates.size,) * 2 if table.is_meta else sizes
 
 
 def _digest_on_host(values: torch.Tensor, *_: object) -> int:

@@ -11,12 +11,11 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 
+from elaswave.engines.pipeline.execution.mates import Collective
 from elaswave.lab.playback.kernels import DEVICE
 from elaswave.lab.playback.setup import Setup
 
 POSITIONS = 1  # the dimension of an activation that sequence and context parallelism cut
-
-Transfer = Callable[[torch.Tensor], torch.Tensor]
 
 
 def _all_gather_positions(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
@@ -37,19 +36,6 @@ def _all_to_all(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
     received = x.new_empty(x.shape)
     dist.all_to_all_single(received, x.contiguous(), group=group)
     return received
-
-
-class _Exchange(torch.autograd.Function):
-    """An autograd function that runs one collective in the forward pass, and another in the backward pass."""
-
-    @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, forward_op: Transfer, backward_op: Transfer) -> torch.Tensor:
-        ctx.back = backward_op
-        return forward_op(x)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Any) -> Any:
-        return ctx.back(gradients[0]), None, None
 
 
 class Axis:
@@ -90,7 +76,7 @@ class Axis:
         """Apply the collective `forward_op` to `x`, and `backward_op` to its gradient; without a group, return `x`."""
         if self._group is None:
             return x
-        return _Exchange.apply(x, partial(forward_op, self._group), partial(backward_op, self._group))
+        return Collective.apply(x, partial(forward_op, self._group), partial(backward_op, self._group))
 
 
 UNDIVIDED = Axis()

@@ -139,8 +139,6 @@ def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
             return num_bytes / speeds.numpy_speed
         case Kind.AGREEMENT:
             return agreement_s(setup.workers, speeds.agreement_s)
-        case Kind.COUNTS:
-            return agreement_s(setup.group_size, speeds.agreement_s)
         case Kind.WAIT:
             return WAKE_S
         case Kind.STEP:

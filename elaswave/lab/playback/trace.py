@@ -26,12 +26,11 @@ class Kind(StrEnum):
     STEP = "step"  # marks the beginning of one
     WAIT = "host wait"  # for the device
     AGREEMENT = "agreement"  # a round of messages between all hosts
-    COUNTS = "counts of tokens"  # a round of messages between the hosts of a group
     HOST_COPY = "copy between hosts"  # or within one, or from a device to memory that isn't pinned
     NUMPY = "numpy"  # works on `num_bytes`
 
 
-ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.COUNTS, Kind.HOST_COPY, Kind.NUMPY)
+ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.HOST_COPY, Kind.NUMPY)
 
 
 class Recorded(Exception):

@@ -2,6 +2,7 @@
 
 import signal
 import tomllib
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -173,17 +174,39 @@ def test_a_script_sees_whole_weights_through_a_kill(degree, starter, folder: Pat
     torch.testing.assert_close(seen, expected, rtol=1e-4, atol=1e-5)
 
 
+@pytest.fixture(scope="module")
+def there() -> Iterator[Starter]:
+    """A warm process that knows the simulated accelerator, and can spoil an exchange."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GLOO_FOR_NCCL", "apart")
+        modules = "support.small_device", "support.gloo_for_nccl", "support.spoilt_exchange"
+        with closing(Starter(*modules, **pretended.environment())) as process:
+            yield process
+
+
 @pytest.mark.slow
-def test_an_aborted_exchange_is_not_taken_for_a_nan(tmp_path: Path, monkeypatch) -> None:
+def test_damaged_counts_of_tokens_become_no_sizes(there: Starter, tmp_path: Path) -> None:
+    """One of two groups on the simulated accelerator gets them, and a worker of the other one is killed."""
+    order = tmp_path / "counts"
+    order.touch()
+    script = [grouped_script.__file__, str(tmp_path / "seen.pt"), "--parallelism.expert=2", "--training.steps=8"]
+    on_cpu = history_of(there, tmp_path / "cpu", workers=2, script=[*script, "--training.device=cpu"])
+    troubles = {"variables": {"SPOILS_EXCHANGE": str(order)}, "faults": fault([3], "forward", 8), "replace": False}
+    history = history_of(there, tmp_path / "run", script=[*script, "--elasticity.collectives=nccl"], **troubles)
+    assert any("arrived damaged" in event["message"] for event in events_of(tmp_path / "run", Kind.ERROR))
+    assert any(recovery.lost == [3] for recovery in history.recovered)
+    assert digests(history) == digests(on_cpu)
+
+
+@pytest.mark.slow
+def test_an_aborted_exchange_is_not_taken_for_a_nan(there: Starter, tmp_path: Path) -> None:
     """With virtual stages on the simulated accelerator. The last stage finds a NaN, and knows of no abort."""
     order = tmp_path / "spoil"
     order.touch()
-    monkeypatch.setenv("GLOO_FOR_NCCL", "apart")
     overrides = [TENSOR, TWO_STAGES, "--parallelism.virtual_stages=2", "--elasticity.collectives=nccl"]
-    modules = "support.small_device", "support.gloo_for_nccl", "support.spoilt_exchange"
-    with closing(Starter(*modules, **pretended.environment())) as there:
-        on_cpu = history_of(there, tmp_path / "cpu", workers=2, steps=8, overrides=[TENSOR, "--training.device=cpu"])
-        variables = {"SPOILS_EXCHANGE": str(order)}
-        history = history_of(there, tmp_path / "run", steps=8, overrides=overrides, variables=variables)
+    on_cpu = history_of(there, tmp_path / "cpu", workers=2, steps=8, overrides=[TENSOR, "--training.device=cpu"])
+    history = history_of(
+        there, tmp_path / "run", steps=8, overrides=overrides, variables={"SPOILS_EXCHANGE": str(order)}
+    )
     assert not order.exists()
     assert digests(history) == digests(on_cpu)
