@@ -65,6 +65,7 @@ from elaswave.lab.simulator.cluster import BEYOND_LIMIT, is_beyond_limit
 RECORDER = "elaswave.lab.playback.recording"
 TIMEOUT_S = 3600.0  # of all recordings of one setup
 PROCESSES_MAX = 4
+RECORDING_S = 10  # of a contender, or of one of its stages
 NAMED_MAX = 4  # operations that a note names
 GOALS_FROM_S = 1.2  # of a plain step; much of what a step costs is the same in a shorter one
 GOALS_ON_ONE_NODE = {Numerics.FAST: 1.02, Numerics.EXACT: 1.04}  # beside FSDP2 or DDP, at equal attention
@@ -172,8 +173,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     about = "what backward computes again (default selective)"
     parser.add_argument("--recompute", type=Recompute, choices=Recompute, default=default.recompute, help=about)
     parser.add_argument("--whole", action="store_true", help="every worker has the whole model, as with DDP")
-    about = "some of: exact, compact, fast (all)"
-    parser.add_argument("--numerics", nargs="+", type=Numerics, default=[*Numerics], metavar="KIND", help=about)
+    about = "some of: exact, compact, fast (default: exact and fast)"
+    usual = [Numerics.EXACT, Numerics.FAST]
+    parser.add_argument("--numerics", nargs="+", type=Numerics, default=usual, metavar="KIND", help=about)
     parser.add_argument("--trainer", action="store_true", help="train with the Trainer of transformers, on both sides")
     parser.add_argument("--mask", action="store_true", help="attention gets a mask, as for padded or packed batches")
     about = "play plain FSDP2 beside figures that torchtitan has published, instead"
@@ -199,10 +201,17 @@ def _parse_speed(text: str) -> float:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
-    """Estimate the bench's run time in seconds: about a minute for each setup that is recorded."""
+    """Estimate the bench's run time in seconds on two cores."""
     if arguments.measure_agreement:
         return 10
-    return 60 * (1 if arguments.model else len(STANDARD))
+    if arguments.stages > 1:
+        return (
+            RECORDING_S
+            * arguments.stages
+            * len(arguments.numerics)
+            * (1 if arguments.model else len(PIPELINE_REPLICAS))
+        )
+    return RECORDING_S * (1 + len(arguments.numerics)) * (1 if arguments.model else len(STANDARD))
 
 
 def run(arguments: argparse.Namespace) -> Result:

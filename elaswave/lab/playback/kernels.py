@@ -23,6 +23,7 @@ from elaswave.lab.playback.trace import Kind, Trace
 
 DEVICE = torch.device("meta")
 LARGE_BYTES = 1 << 22  # operations on larger tensors of the host are only recorded
+BULK_BYTES = 1 << 16  # larger pieces of such tensors are not written either, as that would allocate their pages
 MAP_NORESERVE = 0x4000
 PLACEHOLDER = 2.0**-10  # every float that is read from the device; integers are 0
 ALLOCATIONS = {"empty", "empty_like", "new_empty", "empty_strided", "new_empty_strided"}
@@ -97,6 +98,10 @@ def _on_host(like: torch.Tensor) -> torch.Tensor:
         return torch.zeros(like.shape, dtype=like.dtype)
     memory = mmap.mmap(-1, like.nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
     return torch.frombuffer(memory, dtype=like.dtype).view(like.shape)
+
+
+def _is_bulk(tensor: torch.Tensor) -> bool:
+    return tensor.nbytes > BULK_BYTES and tensor.untyped_storage().nbytes() > LARGE_BYTES
 
 
 def _placeholder_value(tensor: torch.Tensor) -> float:
@@ -249,7 +254,7 @@ class KernelRecorder(TorchDispatchMode):
         for target, source in zip(tensors_in(targets), tensors_in(sources), strict=True):
             on_host = source if target.is_meta else target
             kind = Kind.TO_DEVICE if target.is_meta else Kind.TO_HOST
-            if not target.is_meta and target.nbytes <= LARGE_BYTES:
+            if not (target.is_meta or _is_bulk(target)):
                 target.fill_(_placeholder_value(target))
             is_pinned = on_host.untyped_storage() in self._pinned
             is_staged = not is_pinned and (kind is Kind.TO_HOST or on_host.nbytes > LARGE_BYTES)
@@ -280,6 +285,8 @@ class KernelRecorder(TorchDispatchMode):
         num_bytes = max(map(bytes_of, tensors_in(args)), default=0)
         if num_bytes > LARGE_BYTES:
             return self._skip_on_host(func, name, args, options, num_bytes)
+        if name == "copy_" and _is_bulk(args[0]):
+            return args[0]
         result = args[0].clone() if name == "_pin_memory" else func(*args, **options)
         if is_pinned:
             self._pinned.add(result.untyped_storage())

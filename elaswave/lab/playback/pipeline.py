@@ -40,11 +40,10 @@ def record_and_play(pool: Pool, setup: Setup, conditions: Mapping[str, Speeds], 
     if contender == PLAIN:
         layers = pool.apply(_record_plain, [setup])
         return {condition: _play_plain(layers, setup, speeds) for condition, speeds in conditions.items()}
-    traces = list[list[Operation]]()
-    told = Told()
-    for rank in range(0, setup.stages * setup.group_size, setup.group_size):
-        operations, told = pool.apply(_record_stage, [setup, contender, rank, told.header])
-        traces.append(operations)
+    first, told = pool.apply(_record_stage, [setup, contender, 0, ()])
+    ranks = range(setup.group_size, setup.stages * setup.group_size, setup.group_size)
+    others = pool.starmap(_record_stage, [(setup, contender, rank, told.header) for rank in ranks], chunksize=1)
+    traces = [first, *(operations for operations, _ in others)]
     if not told.attention:  # then it has torch's own kernel in every condition
         conditions = {name: speeds.with_attention_of(conditions[TOTAL_OVERHEAD]) for name, speeds in conditions.items()}
     played = {speeds: play(traces, setup, speeds) for speeds in {*conditions.values()}}

@@ -3,6 +3,7 @@
 python -m elaswave.lab.playback.recording ORDER, which is JSON; see `bench.native.record_and_play`
 """
 
+import gc
 import json
 import multiprocessing
 import sys
@@ -196,6 +197,7 @@ def main() -> None:
     of_setup = [TRAINERS] if setup.has_trainer else [PIPELINE] if setup.stages > 1 else []
     for module in ("torch._dynamo", MIRROR, *of_setup):  # once for all forks
         import_module(module)
+    gc.freeze()  # or each fork's collections would walk through all that, and copy its pages
     with multiprocessing.get_context("fork").Pool(request["processes"], maxtasksperchild=1) as pool:
         if setup.stages > 1:
             play_pipeline = partial(import_module(PIPELINE).record_and_play, pool, setup, conditions)
