@@ -78,7 +78,6 @@ WITH_GOALS = EQUAL_ATTENTION, PCIE_4, SLOW_HOST = "equal attention", "and PCIe 4
 SHORT_BATCHES = Setup(model="7B", workers=8, batches=3, batch_size=1, sequence_length=4096, recompute=Recompute.NONE)
 STANDARD = (
     SHORT_BATCHES,
-    replace(SHORT_BATCHES, has_trainer=True),
     replace(SHORT_BATCHES, model="1B", batches=16, is_sharded=False),
     replace(SHORT_BATCHES, workers=16, batches=4),
     Setup(model="8B", workers=64),
@@ -151,7 +150,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--model",
         choices=SHAPES,
         metavar="NAME",
-        help="a Llama, or Mixtral or Qwen3 with experts: %(choices)s (default: five usual jobs)",
+        help="a Llama, or Mixtral or Qwen3 with experts: %(choices)s (default: four usual jobs)",
     )
     for name, about in (
         ("workers", "each with a GPU"),
@@ -204,14 +203,8 @@ def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds on two cores."""
     if arguments.measure_agreement:
         return 10
-    if arguments.stages > 1:
-        return (
-            RECORDING_S
-            * arguments.stages
-            * len(arguments.numerics)
-            * (1 if arguments.model else len(PIPELINE_REPLICAS))
-        )
-    return RECORDING_S * (1 + len(arguments.numerics)) * (1 if arguments.model else len(STANDARD))
+    setups = 1 if arguments.model else len(PIPELINE_REPLICAS if arguments.stages > 1 else STANDARD)
+    return RECORDING_S * setups * (1 + arguments.stages * len(arguments.numerics))
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -259,13 +252,8 @@ def _standard_setups(arguments: argparse.Namespace) -> list[Setup]:
             PIPELINE, stages=stages, copies=arguments.copies, optimizer=arguments.optimizer, has_mask=arguments.mask
         )
         return [_checked_pipeline(replace(pipeline, workers=stages * replicas)) for replicas in PIPELINE_REPLICAS]
-    has_transformers = find_spec("transformers") is not None
     setups = MODEL_PARALLEL if arguments.model_parallel else STANDARD
-    return [
-        replace(setup, copies=arguments.copies, has_mask=arguments.mask)
-        for setup in setups
-        if has_transformers or not setup.has_trainer
-    ]
+    return [replace(setup, copies=arguments.copies, has_mask=arguments.mask) for setup in setups]
 
 
 def _setup_of(arguments: argparse.Namespace) -> Setup:

@@ -7,6 +7,7 @@ import math
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial, partialmethod
 from types import SimpleNamespace
@@ -32,6 +33,7 @@ from elaswave.lab.playback.setup import SHAPES, Setup
 from elaswave.lab.playback.trace import Kind
 from elaswave.state.numerics import attention, digests
 from elaswave.state.numerics.norm import LIMBS
+from elaswave.state.zero import optimizer
 from elaswave.state.zero.snapshots import ShardSnapshot
 
 LARGE_BYTES = 1 << 20  # lower than the recorder's own, as a shard goes to the host in blocks that would fill its memory
@@ -81,6 +83,8 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     mirrored_workers.install(setup, recorder, rank)
     replace(kernels, "LARGE_BYTES", LARGE_BYTES)
     _replace_everywhere(allocation.touch_pages, lambda _: None)  # the host's buffers must take no memory
+    in_this_thread = nullcontext(SimpleNamespace(submit=lambda work: work()))  # another would really fill them
+    replace(optimizer, "ThreadPoolExecutor", lambda _: in_this_thread)
     _replace_everywhere(vote.count_ballots, _complete_vote)
     _replace_everywhere(digests.weigh, _digest_on_host)
     _wrap(ShardSnapshot, "begin_digest", _scrub_in_stream)
