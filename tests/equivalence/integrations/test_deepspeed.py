@@ -252,6 +252,7 @@ def test_a_pipeline_module_trains_here_there_and_here_again(warm: Starter, folde
     fourth = folder / "whole" / "checkpoints" / "step-00000004"
     export.export(fourth, tmp_path / "ours.safetensors")
     export.export_universal(fourth, tmp_path / "ours")
+    assert len(export.settings_of(tmp_path / "ours" / fourth.name)) == 1, "as a config of DeepSpeed has one group"
     found = theirs(warm, "pipeline", tmp_path / "ours", tmp_path / "theirs.json", folder / "whole" / "config.toml")
     weights = load_file(tmp_path / "ours.safetensors")
     assert sorted(found["weights"]) == ["1.bias", "1.weight", "tied_modules.embedding.weight"]

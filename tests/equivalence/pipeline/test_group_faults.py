@@ -18,7 +18,7 @@ from elaswave.reports.summary import build_report
 from elaswave.reports.throughput_text import period_table
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
-from elaswave.state.checkpoint.export import export, export_universal, read_parameters
+from elaswave.state.checkpoint.export import export, export_universal, read_parameters, settings_of
 from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.train import train
 
@@ -69,6 +69,7 @@ def test_one_worker_has_the_gradients_of_a_group(one_group, tmp_path: Path) -> N
 def test_one_worker_resumes_from_a_group_and_from_its_universal_checkpoint(one_group, tmp_path: Path) -> None:
     folder, _ = one_group
     export_universal(checkpoint(folder, 6), tmp_path / "universal")
+    assert len(settings_of(tmp_path / "universal/step-00000006")) == 4, "attention and the rest, by decay"
     for name, origin in ("own", checkpoint(folder, 6)), ("exported", tmp_path / "universal"):
         assert_within_rounding(train_alone(tmp_path / name, origin), checkpoint(folder, STEPS))
 
