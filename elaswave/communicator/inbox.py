@@ -172,7 +172,6 @@ class Outbox:
         self._low_priority.clear()
 
 
-EARLY_BYTES_MAX = 1 << 30
 NOTES_MAX = 1 << 14
 
 Payload = bytes | memoryview
@@ -200,7 +199,6 @@ class Inbox:
         self.notes: dict[Key, Payload] = {}
         self._posted: dict[Key, deque[Receive]] = {}
         self._early_frames: dict[Key, deque[EarlyFrame]] = {}
-        self._early_bytes = 0
         # Keys of which a piece couldn't be read from a dead sender; later frames must not take its place.
         self._keys_with_gap = set[Key]()
         self._links_awaiting_epoch: dict[str, Link] = {}  # peers that want to hear of this worker's next epoch
@@ -228,7 +226,7 @@ class Inbox:
             if (early := _pop(self._early_frames, key)) is None:
                 break
             link, frame, payload = early
-            self._early_bytes -= frame.size
+            link.count_early(-frame.size)
             self._deliver(link, frame, payload, key, receive)
         return receive
 
@@ -312,13 +310,12 @@ class Inbox:
                 return
             frame = frame._replace(kind=FrameKind.DATA)
             payload = copy.data
-        self._early_bytes += frame.size
-        if self._early_bytes > EARLY_BYTES_MAX:
-            raise ProtocolError(f"more than {EARLY_BYTES_MAX} bytes have arrived for which no receive is posted")
+        link.count_early(frame.size)
         self._early_frames.setdefault(key, deque()).append((link, frame, payload))
 
     def _discard_early_frames(self, key: Key) -> None:
-        self._early_bytes -= sum(frame.size for _, frame, _ in self._early_frames.pop(key, ()))
+        for link, frame, _ in self._early_frames.pop(key, ()):
+            link.count_early(-frame.size)
 
     def _next_receive(self, key: Key) -> Receive | None:
         queue = self._posted.get(key)

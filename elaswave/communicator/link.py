@@ -168,6 +168,8 @@ def parse(buffer: bytes, offset: int) -> Frame:
 READ_BYTES = 16 << 10
 READS_MAX = 64  # limit of reads from one link in one turn
 BUFFERS_MAX = 32
+EARLY_BYTES_MAX = 1 << 30
+"""A peer that is ahead in a recovery may send a whole shard, and waits then. Collectives send far less ahead."""
 SYN_SENT = 2
 RETRIES_MAX = 4
 DIAL_RETRIES_MAX = 2
@@ -185,7 +187,7 @@ class LinkOwner(Protocol):
 
     def on_link_broken(self, link: "Link", why: str) -> None: ...
 
-    def want_write(self, link: "Link", wanted: bool) -> None: ...
+    def watch(self, link: "Link", events: int) -> None: ...
 
 
 class _QueuedFrame:
@@ -226,11 +228,13 @@ class Link:
         self.memory: PeerMemory | None = None
         self.peer_reads_memory = False
         self.offers = 0
+        self._early_bytes = 0
         self.loans: dict[int, np.ndarray] = {}
         self._late_loans = self.loans  # those of the previous epoch, which a late peer may still read
         self._peer_probe = b""
         self._queue: deque[_QueuedFrame] = deque()
         self._wants_write = False
+        self._is_paused = False
         self._unparsed = b""
         self._frame: Frame | None = None
         self._payload_rest: memoryview | None = None
@@ -311,7 +315,18 @@ class Link:
             self._stop_writing()
         if self._wants_write != bool(self._queue):
             self._wants_write = bool(self._queue)
-            self._owner.want_write(self, self._wants_write)
+            self._watch()
+
+    def count_early(self, num_bytes: int) -> None:
+        """Count bytes that wait for their receive, or no longer do. Above a limit, nothing more is read."""
+        self._early_bytes += num_bytes
+        if self._is_paused != (self._early_bytes > EARLY_BYTES_MAX):
+            self._is_paused = not self._is_paused
+            self._watch()
+
+    def _watch(self) -> None:
+        reading = 0 if self._is_paused else select.EPOLLIN
+        self._owner.watch(self, reading | (select.EPOLLOUT if self._wants_write else 0))
 
     def _send_some(self) -> None:
         """Send the first queued frames with one system call, and remove those that are complete."""
@@ -357,14 +372,14 @@ class Link:
             if self.is_closed:
                 return
             if self._payload_missing_bytes:
-                if not self._read_payload():
+                if not self._read_payload() or self._is_paused:
                     return
                 continue
             data = self.sock.recv(READ_BYTES)
             if not data:
                 raise ProtocolError("the peer closed the connection")
             self._parse(self._unparsed + data if self._unparsed else data)
-            if len(data) < READ_BYTES and not self._payload_missing_bytes:
+            if self._is_paused or (len(data) < READ_BYTES and not self._payload_missing_bytes):
                 return
 
     def _read_payload(self) -> bool:

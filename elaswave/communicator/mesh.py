@@ -477,10 +477,10 @@ class Mesh:
         for peer in self._epoch_watch.broken_since_s:
             self._suspect(peer, "the link is still broken")
 
-    def want_write(self, link: Link, wanted: bool) -> None:
-        """Start or stop watching a link's socket for room to write."""
+    def watch(self, link: Link, events: int) -> None:
+        """Choose the epoll events of a link's socket that waits handle."""
         if not link.is_closed:
-            self._epoll.modify(link.fd, select.EPOLLIN | (select.EPOLLOUT if wanted else 0))
+            self._epoll.modify(link.fd, events)
 
     def _suspect(self, peer: str, why: str) -> None:
         """Report a peer that can't be reached; its node decides whether it is dead."""

@@ -126,7 +126,7 @@ class _Owner(Inbox):
     def on_link_broken(self, link: Link, why: str) -> None:
         link.close()
 
-    def want_write(self, link: Link, wanted: bool) -> None:
+    def watch(self, link: Link, events: int) -> None:
         pass
 
 

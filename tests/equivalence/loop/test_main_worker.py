@@ -159,7 +159,8 @@ def test_when_its_node_is_gone_the_last_worker_restarts_as_the_main_one(job: Tra
     agents = [job.torchrun(1, "2", command=command)]
     job.wait("node")
     agents.append(job.torchrun(1, "2", command=command))
-    assert [job.ended(agent) for agent in agents] == [-9, 0], job.story()
+    assert [job.ended(agent) for agent in agents] == [-9, 1], job.story()
+    assert "has finished, but what only the main worker does in step 6 is left out" in job.output(agents[1])
     assert files_in(tmp_path)["log"][-1] == healthy(starter, "own")["log"][-1], job.story()
 
 

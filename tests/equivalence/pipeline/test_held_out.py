@@ -1,6 +1,7 @@
 """Evaluations give the figures of one worker, also with kills in their midst, and change no bit of the training."""
 
 import pytest
+from support.models.flooding import PAUSED
 from support.training import MiniJob, digests
 
 from elaswave.run.event_files import Follower
@@ -36,3 +37,4 @@ def test_a_fast_stage_does_not_flood_the_next_one(starter, folder):
         job.wait()
     assert job.statuses == [0, 0], job.log()
     assert figures(folder).keys() == {0, 1}
+    assert PAUSED not in (folder / "workers.log").read_text()

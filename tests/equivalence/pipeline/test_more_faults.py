@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.training import MiniJob, Starter, digests, history_of
+from support.models.flooding import PAUSED
+from support.training import MiniJob, Starter, check_rounds, digests, fault, history_of
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.external_injector import ExternalInjector
@@ -79,3 +80,12 @@ def test_a_full_disk_stops_nobody_and_hides_nothing(starter: Starter, small_disk
         )
     assert sorted(digests(history)) == list(range(1, steps + 1))
     assert [fault.what for fault in history.faults].count("heal") == 2
+
+
+@pytest.mark.slow
+def test_shards_far_above_what_links_keep_for_a_late_receive(starter: Starter, folder: Path) -> None:
+    """Replicas that are ahead send gradients, and in a recovery whole shards, before their receives are posted."""
+    model = ["--model.name=support.models.flooding:Flooding"]
+    rounds = [fault([3], "backward"), fault([0], "gather")]
+    check_rounds(starter, folder, rounds, "--elasticity.transport=tcp", training=model)
+    assert PAUSED in (folder / "workers.log").read_text()

@@ -1,22 +1,32 @@
 """A model whose first layer is much faster than its second, on links that hold few activations."""
 
+import os
 from functools import partial
 
 from torch import nn
 
-from elaswave.communicator import inbox
+from elaswave.communicator import link
 from elaswave.engines.pipeline.models.cutting import next_token_loss
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 
 WIDTH = 512
 ACTIVATION_BYTES = 2 * 16 * WIDTH * 4
+PAUSED = "a link is paused"
+count_early = link.Link.count_early
+
+
+def count_and_tell(self, num_bytes):
+    count_early(self, num_bytes)
+    if self._is_paused:
+        os.write(2, f"{PAUSED}\n".encode())
 
 
 class Flooding:
     loss_sum = staticmethod(next_token_loss)
 
     def layers(self):
-        inbox.EARLY_BYTES_MAX = 8 * ACTIVATION_BYTES
+        link.EARLY_BYTES_MAX = 8 * ACTIVATION_BYTES
+        link.Link.count_early = count_and_tell
         return [
             LayerSpec(partial(nn.Embedding, 256, WIDTH), cost=1),
             LayerSpec(partial(nn.Linear, WIDTH, 8192), cost=1),

@@ -1,6 +1,7 @@
 """The inbox lets nothing stale in, keeps what is early, and keeps no more than it must."""
 
 import os
+import select
 import socket
 from collections.abc import Iterator
 
@@ -80,17 +81,30 @@ def test_another_size_than_asked_for_is_refused(link: Link, size: int) -> None:
         inbox.on_frame(link, frame(FrameKind.DATA, 1, size=size), bytes(size))
 
 
-def test_frames_without_a_posted_receive_are_bounded(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notes_for_which_nothing_waits_are_bounded(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox_module, "NOTES_MAX", 10)
-    monkeypatch.setattr(inbox_module, "EARLY_BYTES_MAX", 10)
     inbox = entered(1)
     for tag in range(10):
         inbox.on_frame(link, frame(FrameKind.NOTE, 1, tag=tag), b"")
     with pytest.raises(ProtocolError, match="more than 10 notes"):
         inbox.on_frame(link, frame(FrameKind.NOTE, 1, tag=10), b"")
-    inbox.on_frame(link, frame(FrameKind.DATA, 1, size=10), bytes(10))
-    with pytest.raises(ProtocolError, match="more than 10 bytes"):
-        inbox.on_frame(link, frame(FrameKind.DATA, 1, size=1), bytes(1))
+
+
+@pytest.mark.parametrize("ending", ["receive", "epoch"])
+def test_a_peer_that_is_far_ahead_is_not_read_until_its_frames_are_gone(link: Link, monkeypatch, ending) -> None:
+    watched = []
+    monkeypatch.setattr("elaswave.communicator.link.EARLY_BYTES_MAX", 10)
+    monkeypatch.setattr(Nobody, "watch", lambda _, __, events: watched.append(events), raising=False)
+    inbox = entered(1)
+    inbox.on_frame(link, frame(FrameKind.DATA, 1, size=10, last=False), bytes(10))
+    assert watched == []
+    inbox.on_frame(link, frame(FrameKind.DATA, 1, size=1), bytes(1))
+    assert watched == [0]
+    if ending == "receive":
+        assert inbox.post((PEER, GROUP, 1, TAG), np.ones(11, np.uint8)).done
+    else:
+        inbox.enter(2, {PEER})
+    assert watched == [0, select.EPOLLIN]
 
 
 def test_an_offered_message_is_read_in_the_peers_memory_and_ends_with_its_last_frame(

@@ -36,7 +36,7 @@ class Owner:
         self.broken.append(why)
         link.close()
 
-    def want_write(self, link: Link, wanted: bool) -> None:
+    def watch(self, link: Link, events: int) -> None:
         pass
 
 
