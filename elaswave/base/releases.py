@@ -54,6 +54,17 @@ TESTED = {
 """The tested releases of the libraries that are patched or subclassed; a key's first word is the package's name."""
 MODEL_LIBRARIES = {"transformers": ((5, 20), "5.27.1"), "peft": ((0, 22), "0.22.0"), "deepspeed": ((0, 19), "0.20.4")}
 """The libraries whose models a pipeline trains, each with its oldest tested release and its newest tested version."""
+MODEL_IMPORTS = {
+    "transformers": (
+        "elaswave.engines.pipeline.models.huggingface",
+        "transformers.AutoModelForCausalLM",
+        "transformers.GenerationMixin",
+        "transformers.PreTrainedModel",
+        "transformers.quantizers.auto",
+        "huggingface_hub.get_cached_repo_tree",
+    )
+}
+"""By `model.name`, most of what a worker imports for such a model; that takes longer than torch itself."""
 TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"
 
 aliases: dict[str, str] = {}

@@ -51,6 +51,9 @@ class Line:
     def read_peer_memory(self, address: int, out: object) -> bool:
         return True
 
+    def count_early(self, num_bytes: int) -> None:
+        pass
+
     def send(self, header: bytes) -> None:
         self.sent.append(parse(header, 0))
 

@@ -28,6 +28,7 @@ from types import ModuleType
 
 from elaswave.base import linux, stacks
 from elaswave.base.plugins import add_on
+from elaswave.base.releases import MODEL_IMPORTS
 from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.base.user_code import is_user_code
 from elaswave.config.loading import load_command, names_user_code
@@ -54,15 +55,6 @@ from elaswave.run.telling import is_followed
 PYTHON = (sys.executable, "-u")
 SANDBOX_ENTRY = "elaswave.launch.write_sandbox.entry"
 PROGRESS = "elaswave.reports.console"
-TRANSFORMERS_MODULES = (
-    "elaswave.engines.pipeline.models.huggingface",
-    "transformers.AutoModelForCausalLM",
-    "transformers.GenerationMixin",
-    "transformers.PreTrainedModel",
-    "transformers.quantizers.auto",
-    "huggingface_hub.get_cached_repo_tree",
-)
-"""Most of what a worker imports for a model of transformers, which takes longer than torch itself."""
 FILES_MAX = 100
 SOURCE_BYTES_MAX = 1 << 20
 UNKNOWN_VARIABLE = "*"  # stands for variables whose names are not in the text
@@ -236,8 +228,7 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
             yield "elaswave.state.checkpoint.tensors"
         if config.run.progress and not is_followed():
             yield PROGRESS
-        if config.model.name == "transformers":
-            yield from TRANSFORMERS_MODULES
+        yield from MODEL_IMPORTS.get(config.model.name, ())
         if config.training.activation_checkpointing:
             yield COMPILER
         if names_user_code(config):

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from elaswave.base.releases import MODEL_IMPORTS
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.started_script import UNKNOWN_VARIABLE, ScriptImports, StartedScript
 
@@ -43,7 +44,7 @@ def test_a_toolkit_of_lightning_is_not_imported_ahead(required, is_ahead, tmp_pa
         ("--training.activation_checkpointing=true --checkpoint.save_last=false", ("torch._dynamo",)),
         ("--checkpoint.save_last=false --model.name=mine:Model", (started_script.SANDBOX_ENTRY,)),
         ("--checkpoint.save_last=false --run.progress=true", (started_script.PROGRESS,)),
-        ("--checkpoint.save_last=false --model.name=transformers --model.path=x", started_script.TRANSFORMERS_MODULES),
+        ("--checkpoint.save_last=false --model.name=transformers --model.path=x", MODEL_IMPORTS["transformers"]),
         ("--wrong.setting=1", ()),
     ],
 )

@@ -78,5 +78,5 @@ def test_without_mlxtend_only_these_parts_are_refused(bench, monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 1)
     with pytest.raises(ConfigError, match="pip install mlxtend"):
         bench("continual", "--parts", "gem")
-    parts = dict.fromkeys(["text", *BENCHMARKS], lambda _: Result(bench="", config={}))
-    assert list(bench("continual", PARTS=parts)["config"]["parts"]) == ["text"]
+    parts = dict.fromkeys(["text", "generator", *BENCHMARKS], lambda _: Result(bench="", config={}))
+    assert list(bench("continual", PARTS=parts)["config"]["parts"]) == ["text", "generator"]
