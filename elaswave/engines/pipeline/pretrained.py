@@ -7,7 +7,6 @@ With `output_router_logits=True`, the last layer returns the logits and the bala
 """
 
 import json
-import sys
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
@@ -30,6 +29,7 @@ from elaswave.engines.pipeline.models.cutting import (
     ModuleLayer,
     PartNames,
     find_cuts,
+    is_instance,
     loss_of,
     set_training,
     shell_of,
@@ -42,18 +42,6 @@ PADDING = {"input_ids": 0, "attention_mask": 0, "position_ids": 0, "labels": IGN
 """The keys that a batch may have, each with the value that pads shorter samples."""
 
 
-def is_of_transformers(model: object) -> bool:
-    """Return whether a model is one of transformers or PEFT that lists no layers itself."""
-    if hasattr(type(model), "layers"):
-        return False
-    return _is_instance(model, "transformers", "PreTrainedModel") or _is_instance(model, "peft", "PeftModel")
-
-
-def _is_instance(model: object, package: str, kind: str) -> bool:
-    """Return whether a model is of a package's class named `kind`, without importing that package."""
-    return package in sys.modules and isinstance(model, getattr(sys.modules[package], kind))
-
-
 class LoadedLM(CutLM):
     """The layers of the script's model, which is converted to float32 on the host.
 
@@ -62,7 +50,7 @@ class LoadedLM(CutLM):
 
     def __init__(self, model: Any, *, checks_loss: bool) -> None:
         """Cut the script's model into layers, and check on a few tokens that they compute what the model does."""
-        self.whole_model = model.get_base_model() if _is_instance(model, "peft", "PeftModel") else model
+        self.whole_model = model.get_base_model() if is_instance(model, "peft", "PeftModel") else model
         if getattr(self.whole_model, "is_quantized", False):
             raise model_error(
                 model, "is quantized; load it without quantization, or train it whole: docs/transformers.md"

@@ -132,7 +132,8 @@ class Collectives:
             self._role.tell(HAS_ALL.format(call=call))
             return [value]
         if self.follows_imitation and source is None and len(values) > 1:
-            if is_of_script and exchange.are_equal(values.values()):
+            # With fewer workers, `_review` has refused the call, unless the user allows stand-ins.
+            if is_of_script and len(values) == self._world.size and exchange.are_equal(values.values()):
                 raise NotElastic("a collective", call, *REPEATS)
             self._role.tell(MAY_REPEAT.format(call=call))
         return self._for_all_ranks(call, values or {rank: value})

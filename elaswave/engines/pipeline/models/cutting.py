@@ -10,6 +10,7 @@ In most models that is the first or second one, so a layer costs the same at any
 import contextlib
 import copy
 import re
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -151,6 +152,18 @@ class CutLM:
         if chunks > len(self.parts.layers):
             raise ConfigError("parallelism.stages", parallelism.stages, why)
         return why
+
+
+def is_of_transformers(model: object) -> bool:
+    """Return whether a model is one of transformers or PEFT that lists no layers itself."""
+    if hasattr(type(model), "layers"):
+        return False
+    return is_instance(model, "transformers", "PreTrainedModel") or is_instance(model, "peft", "PeftModel")
+
+
+def is_instance(model: object, package: str, kind: str) -> bool:
+    """Return whether a model is of a package's class named `kind`, without importing that package."""
+    return package in sys.modules and isinstance(model, getattr(sys.modules[package], kind))
 
 
 def shell_of(
