@@ -84,6 +84,7 @@ def test_heads_that_do_not_divide_are_refused_with_the_degrees_that_work(tmp_pat
         train_alone(tmp_path, model={"layers": 1, "width": 12, "heads": 6}, parallelism={"tensor": 4})
 
 
+@pytest.mark.slow
 def test_what_a_group_cannot_cut_is_refused(one_group, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="can't be compiled"):
         train_alone(tmp_path, parallelism={"tensor": 2}, training={"compile": True})
