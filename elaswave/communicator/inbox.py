@@ -16,6 +16,7 @@ sent."""
 
 OFFER_BYTES = FRAME_BYTES_MAX
 OFFERS_MAX = 4  # limit of offered pieces that a peer has not read yet, so that it can handle other messages in between
+UNASKED_BYTES_MAX = 64 << 20  # a larger message of low priority enters a socket only once its receive is posted
 LOAN_BYTES_MIN = 128 << 10  # the kernel takes smaller messages at once, also where it limits the buffers of sockets
 
 
@@ -39,7 +40,7 @@ class Receive(PendingMessage):
 
 
 class Send(PendingMessage):
-    __slots__ = ("buffer", "key", "low_priority", "sent_bytes")
+    __slots__ = ("buffer", "has_asked", "key", "low_priority", "sent_bytes")
 
     def __init__(self, key: Key, buffer: np.ndarray, low_priority: bool) -> None:
         """Track a non-blocking send of `buffer` to the peer that is the first item of `key`."""
@@ -48,6 +49,7 @@ class Send(PendingMessage):
         self.buffer = buffer
         self.low_priority = low_priority
         self.sent_bytes = 0
+        self.has_asked = False
 
     def push(self, link: Link) -> None:
         """Send as much of the message as the connection allows, and set `done` once the buffer may change again.
@@ -60,10 +62,23 @@ class Send(PendingMessage):
             self._push_offers(link)
         elif not self.low_priority and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
             self._push_loans(link)
+        elif self.low_priority and len(self.buffer) > UNASKED_BYTES_MAX and (link.offers or not self.has_asked):
+            self._ask(link)
         elif self.sent_bytes < max(len(self.buffer), 1):  # an empty message needs a frame, too
             self._push_inline(link)
         elif link.is_idle:
             self.done = True
+
+    def _ask(self, link: Link) -> None:
+        """Send an empty offer, which the peer takes once it has posted the receive.
+
+        A whole shard that came earlier would fill the link, and hold up what the peer needs before it can post.
+        """
+        if not self.has_asked:
+            _, group, epoch, tag = self.key
+            link.send(pack(FrameKind.OFFER, group=group, epoch=epoch, tag=tag))
+            link.offers += 1
+            self.has_asked = True
 
     def _push_offers(self, link: Link) -> None:
         """Send the addresses of the buffer's pieces, so that a peer on this host reads them in place.
@@ -341,7 +356,7 @@ def _read_offer(link: Link, frame: Frame, out: np.ndarray) -> bool:
 
     Returns false when that memory can't be read any more.
     """
-    if not link.read_peer_memory(frame.place, out):
+    if frame.size and not link.read_peer_memory(frame.place, out):
         return False
     link.send(pack(FrameKind.TAKEN, epoch=frame.epoch, place=frame.place))
     return True

@@ -169,7 +169,7 @@ READ_BYTES = 16 << 10
 READS_MAX = 64  # limit of reads from one link in one turn
 BUFFERS_MAX = 32
 EARLY_BYTES_MAX = 1 << 30
-"""A peer that is ahead in a recovery may send a whole shard, and waits then. Collectives send far less ahead."""
+"""A peer that is ahead in a recovery may send all parts of a shard, and waits then. Collectives send less ahead."""
 SYN_SENT = 2
 RETRIES_MAX = 4
 DIAL_RETRIES_MAX = 2

@@ -5,7 +5,7 @@ from functools import partial
 
 from torch import nn
 
-from elaswave.communicator import link
+from elaswave.communicator import inbox, link
 from elaswave.engines.pipeline.models.cutting import next_token_loss
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 
@@ -26,6 +26,7 @@ class Flooding:
 
     def layers(self):
         link.EARLY_BYTES_MAX = 8 * ACTIVATION_BYTES
+        inbox.UNASKED_BYTES_MAX = ACTIVATION_BYTES
         link.Link.count_early = count_and_tell
         return [
             LayerSpec(partial(nn.Embedding, 256, WIDTH), cost=1),

@@ -32,7 +32,7 @@ def own():
 
     net = nn.Linear(4, 2)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
-    log = None
+    run = writer = None
     with ew.join() as job:
         job.keep(net, optimizer)
         for step in job.steps(DataLoader(data, 4), batches_per_step=2):
@@ -42,29 +42,28 @@ def own():
                 step.log(loss=loss)
             optimizer.step()
             if job.is_main:
-                log = log or by_hand()
-                log({"loss": step["loss"]}, step.number)
+                run, writer = log_by_hand(run, writer, step["loss"], step.number)
             go_on(job, step.number)
 
 
-def by_hand():
-    """As every script does it that has begun to log."""
-    calls = []
+def log_by_hand(run, writer, loss, step):
+    """As the manual does it: a worker makes its loggers when it first logs."""
     if "wandb" in TRACKERS:
         import wandb
 
-        calls.append(lambda values, step, run=wandb.init(project="own"): run.log(values, step=step))
+        run = run or wandb.init(project="own")
+        run.log({"loss": loss}, step=step)
     if "mlflow" in TRACKERS:
         import mlflow
 
-        mlflow.start_run()
-        calls.append(lambda values, step: mlflow.log_metrics(values, step=step))
+        mlflow.log_metrics({"loss": loss}, step=step)
     if "tensorboard" in TRACKERS:
         from torch.utils.tensorboard import SummaryWriter
 
-        writer = SummaryWriter(FOLDER)
-        calls.append(lambda values, step: (writer.add_scalar("loss", values["loss"], step), writer.flush()))
-    return lambda values, step: [call(values, step) for call in calls]
+        writer = writer or SummaryWriter(FOLDER)
+        writer.add_scalar("loss", loss, step)
+        writer.flush()
+    return run, writer
 
 
 def with_transformers():

@@ -92,3 +92,17 @@ def test_an_activation_is_done_before_a_peer_reads_its_copy():
     outbox.push()
     assert activation.done
     assert [frame.last for frame in wire.frames] == [False] * OFFERS_MAX + [True]
+
+
+def test_a_whole_shard_enters_a_socket_only_when_its_receive_is_posted(monkeypatch):
+    monkeypatch.setattr("elaswave.communicator.inbox.UNASKED_BYTES_MAX", 100)
+    wire = Wire()
+    outbox = Outbox({PEER: wire})
+    start(outbox, STATE, 101, low_priority=True)
+    start(outbox, ACTIVATION, 101)
+    wire.is_idle = True
+    outbox.push()
+    assert [(frame.kind, frame.size) for frame in wire.frames] == [(FrameKind.OFFER, 0), (FrameKind.DATA, 101)]
+    wire.offers -= 1
+    outbox.push()
+    assert wire.tags() == [STATE, ACTIVATION, STATE]
