@@ -343,6 +343,7 @@ class Changes:
         assigned_paths = list[str]()
         unassigned_paths = list[str]()
         warned_of = list[str]()
+        not_made = set[str]()  # such as `writer = writer or SummaryWriter()`, which only the main worker runs
         replaced = set[str]()  # paths whose objects are others now, with all their parts
         for change in without_paths(changes, self._shifted_entries(present, changes)):
             value = _counterpart(present, change)
@@ -357,6 +358,8 @@ class Changes:
                 unassigned_paths.append(change.path)
                 if self._setting is ScriptState.NAME or not _is_harmless(change, value):
                     warned_of.append(change.path)
+                if value.thing is None and not change.is_sent and witnesses <= 1:
+                    not_made.add(change.path)
         if recorder is None:
             return
         if assigned_paths or unassigned_paths:
@@ -365,7 +368,7 @@ class Changes:
             )
             recorder.emit(Variables, restored=restored, different=different)
         if sets_values and not this_worker.is_unedited:
-            self.lost.update(path for path in warned_of if not _is_within_library(path, present))
+            self.lost.update(path for path in {*warned_of} - not_made if not _is_within_library(path, present))
         if warned_of:
             remedy = "if the training needs any of it, see docs/replacements.md#new-workers"
             worker_log.warning(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
