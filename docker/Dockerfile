@@ -1,7 +1,7 @@
 # ElasWave with PyPI's torch, which on Linux is the build for CUDA (several GB) and also runs without a GPU. TORCH names
 # another release or the URL of a wheel, such as one for CPUs only. The entry point is torchrun.
 #
-#   docker build -f docker/Dockerfile -t REGISTRY/elaswave:0.6.0 . && docker push REGISTRY/elaswave:0.6.0
+#   docker build -f docker/Dockerfile -t REGISTRY/elaswave:0.7.0 . && docker push REGISTRY/elaswave:0.7.0
 FROM python:3.11-slim
 
 # hadolint ignore=DL3008

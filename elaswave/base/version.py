@@ -1,3 +1,3 @@
 """The number of this release."""
 
-VERSION = "0.6.0"
+VERSION = "0.7.0"

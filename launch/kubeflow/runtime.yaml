@@ -50,7 +50,7 @@ spec:
                     fsGroupChangePolicy: OnRootMismatch # or each new pod waits until all checkpoints have been given to that group
                   initContainers: # most CSI drivers ignore fsGroup for a volume that several machines share
                     - name: open-runs
-                      image: registry.example/elaswave:0.6.0
+                      image: registry.example/elaswave:0.7.0
                       imagePullPolicy: IfNotPresent
                       securityContext: {runAsUser: 0}
                       command: [sh, -c, "chgrp 1000 /runs && chmod g+rwxs /runs || echo the storage must let user 1000 write"]
@@ -58,7 +58,7 @@ spec:
                         - {name: runs, mountPath: /runs}
                   containers:
                     - name: node
-                      image: registry.example/elaswave:0.6.0
+                      image: registry.example/elaswave:0.7.0
                       imagePullPolicy: IfNotPresent
                       workingDir: /runs # what the script saves is seen by all pods
                       env:

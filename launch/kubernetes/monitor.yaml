@@ -23,7 +23,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: monitor
-          image: registry.example/elaswave:0.6.0 # as in jobset.yaml
+          image: registry.example/elaswave:0.7.0 # as in jobset.yaml
           imagePullPolicy: IfNotPresent
           command: ["elaswave", "serve", "/runs/latest", "--patient", "--listen=0.0.0.0:9400"]
           ports:
