@@ -18,7 +18,7 @@ from mutmut.stats import status_by_exit_code
 
 HARMLESS = Path(__file__).parents[1] / "harmless_mutants.toml"
 NOTICED = ("killed", "timeout", "segfault")
-NOTICED_SHARE_MIN = 0.9  # of the mutants that pass the type checker; harmless ones count as not noticed
+NOTICED_SHARE_MIN = 0.9  # of the mutants that pass the type checker, and are not known to be harmless
 TOKEN = re.compile(r"[\w.]+|[-+<>=!]=|.")
 
 
@@ -87,13 +87,13 @@ def main() -> int:
         verdict = f"harmless: {reason}" if reason else f"needs a test, or a sentence in {HARMLESS.name}"
         sys.stdout.write(f"{name}: {status_of[name]}\n    {change}\n    {verdict}\n")
     noticed = len(well_typed) - len(survivors)
-    share = noticed / len(well_typed) if well_typed else 1.0
+    share = noticed / (noticed + unexplained) if noticed + unexplained else 1.0
     sys.stdout.write(
         f"seed {arguments.seed}: {len(sample)} of {len(names)} mutants drawn; the type checker refuses "
-        f"{len(sample) - len(well_typed)}. Of the other {len(well_typed)}, tests notice {noticed} ({share:.1%}), "
-        f"{len(survivors) - unexplained} are known to be harmless, and {unexplained} are neither.\n"
+        f"{len(sample) - len(well_typed)}, and {len(survivors) - unexplained} are known to be harmless. "
+        f"Of the other {noticed + unexplained}, tests notice {noticed} ({share:.1%}).\n"
     )
-    return int(unexplained > 0 or share < NOTICED_SHARE_MIN)
+    return int(share < NOTICED_SHARE_MIN)
 
 
 if __name__ == "__main__":

@@ -487,3 +487,9 @@ def test_newcomers_complete_a_group_of_another_host_only_if_they_can_form_none(n
     staying = [member(0, "m0"), member(2, "m2"), member(3, "m3")]
     joiners = [(newcomers, worker) for worker in newcomers.report.workers]
     assert [*assign_ranks(joiners, [Vacancy(rank=1, worker_id="m1", node_id="gone")], staying).values()] == ranks
+
+
+def test_a_newcomer_with_a_lower_rank_is_not_the_oldest():
+    new, _ = next_view(0, state(view(member(1, "m1")), node("a", ["x", "m1"])))
+    assert [(m.worker_id, m.joined_epoch) for m in new.members] == [("x", 6), ("m1", 0)]
+    assert new.oldest().worker_id == "m1"

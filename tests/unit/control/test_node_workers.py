@@ -586,3 +586,16 @@ def test_a_starting_worker_learns_the_view_and_the_local_ranks_that_are_to_join_
     answer = node.workers.actions[-1]
     assert answer == ToWorker("c", Preview(view=answer.message.view, open_ranks=(0, 2, 4)))
     assert answer.message.view.worker_ids() == ("b",)
+
+
+def test_a_deadlocked_worker_is_killed_although_nobody_here_waits_for_it(node: Node) -> None:
+    node.workers.evict(node.now, "a", "deadlock for 9 s: they wait", is_deadlocked=True)
+    assert node.done(Kill) == ["a"]
+
+
+def test_after_the_end_of_the_job_each_late_worker_is_turned_away_when_it_asks_to_join(node: Node) -> None:
+    node.workers.end_with(node.now, Turned(turn=Turn.ENDED, reason="it is over"))
+    assert node.done(Turned) == ["a", "b"]
+    node.connect("c")
+    node.join("d")
+    assert node.done(Turned) == ["d"]

@@ -90,3 +90,12 @@ def test_time_spent_on_starting_counts_through_one_pause_and_not_into_the_next()
         for view in views_between:
             timers.published(1.0 + half_s, view)
         assert timers.exceeded_limit(1.0 + 2 * half_s, starts) == limit
+
+
+def test_a_renewed_wait_has_both_limits_in_full() -> None:
+    starts, limit_s = state("a", min_workers=2, coming=1), TIMEOUTS.start_timeout_s
+    timers = Timers(TIMEOUTS, lacks_workers_since=0.0)
+    assert timers.exceeded_limit(limit_s / 2, starts) is None
+    timers.renew_wait(limit_s / 2)
+    assert timers.exceeded_limit(1.5 * limit_s - 0.25, starts) is None
+    assert timers.exceeded_limit(1.5 * limit_s, starts) == "start_timeout_s"

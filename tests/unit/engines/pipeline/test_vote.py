@@ -204,3 +204,14 @@ def test_a_row_that_any_member_has_renormalised_is_renormalised_once_in_the_shar
     assert shard.view(-1, 2).norm(dim=1).tolist() == pytest.approx(norms)
     assert master.tolist() == [3.0, 4.0] * num_rows, "the step may still be given up"
     assert adjusted_shard(stage, holding, vote_of(num_row_words=2)) is None
+
+
+def test_each_auxiliary_loss_is_its_own_mean_over_the_targets_of_all_members() -> None:
+    size = VoteSize(2, LAYERS, 1, 0, num_auxiliary_losses=2)
+    total = 0
+    for me, sums in enumerate(([1.0, 10.0], [3.0, 30.0])):
+        counts = {me: TargetCount(4, 4.0, torch.tensor(sums, dtype=torch.float64))}
+        spans = {me: [(0, LAYERS)]}
+        values = Ballot(losses={me: 1.0}, counts=counts, gradient_spans=spans, limbs=(0,) * LIMBS, digests={}, fit=())
+        total = total + encode_ballot(values, size)
+    assert count_ballots(total, size, TARGETS).auxiliary_losses == (0.5, 5.0)

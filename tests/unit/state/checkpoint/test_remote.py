@@ -110,3 +110,7 @@ def test_a_write_that_fails_midway_leaves_the_older_file(parent):
     with pytest.raises(ZeroDivisionError):
         folders.write_file(parent / "best.pt", lambda file: file.write(b"newer") / 0)
     assert (parent / "best.pt").read_text() == "older"
+
+
+def test_listings_are_not_cached_as_other_workers_write_there_too(parent):
+    assert not parent.fs.dircache.use_listings_cache

@@ -99,3 +99,8 @@ def test_too_few_workers_are_refused_with_the_degrees_that_can_work():
 def test_degrees_that_no_number_of_workers_fits_are_refused(micro_batches, degrees, remedy):
     with pytest.raises(ConfigError, match=remedy):
         config_of(micro_batches, **degrees)
+
+
+def test_a_smaller_batch_of_a_ramp_has_the_first_rounds():
+    plan = plan_of(range(4), COSTS, tensor=2, expert=4)
+    assert plan.first_tasks(6) == plan.tasks[:3] != plan.tasks

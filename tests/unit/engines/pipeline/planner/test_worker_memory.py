@@ -89,3 +89,9 @@ def test_snapshots_are_kept_in_another_stage():
     plan = plan_of(range(4), [1.0, 1.0], stages=2)
     stage_of = plan.stage_of()
     assert [stage_of[holder] for (holder,) in plan.holders(1)] == [1 - stage_of[owner] for owner in range(4)]
+
+
+def test_a_gpu_has_all_but_the_copies_and_its_host_has_no_sums_or_activations():
+    memory = WorkerMemory(weights=1, sums=2, shard=4, snapshots=8, passes=16, checkpoint=32)
+    assert memory.on_device() == 1 + 2 + 4 + 16
+    assert sum(memory.on_host()) == 1 + 4 + 8 + 32
