@@ -7,7 +7,7 @@ from elaswave.base.degrees import NO_GROUPS
 from elaswave.base.formatting import duration, text_table
 from elaswave.cli.arguments import WIDTH
 from elaswave.cli.estimate import ASSUMPTION_OPTIONS, format_amount, gb
-from elaswave.config import Config
+from elaswave.config import Config, Parallelism
 from elaswave.engines.grids import GridEstimate, estimate_grids
 from elaswave.engines.job_size import GPUS, JobSize
 from elaswave.engines.pipeline.footprint import footprints_of
@@ -41,6 +41,8 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
     verdict = f"{len(fitting)} of {len(estimates)} grids fit." if fitting else f"No grid fits; use {REMEDIES}. Closest:"
     options = (f"{name} {format_amount(assumed[ASSUMPTION_OPTIONS[name].name])}" for name in USED_OPTIONS.split())
     above = f"{parameters:,} trained parameters, {tokens:,} tokens a step, {workers} {arguments.gpu}. {verdict}"
+    if fitting:
+        above += _why_left_out(config.parallelism, estimates, job)
     below = f"These are estimates: no job has run on GPUs yet. Assumed, from {GPUS[arguments.gpu].source}: "
     texts = above, LEGEND, below + " ".join(options)
     above, legend, below = (
@@ -54,6 +56,16 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         sep="\n\n",
     )
     return 0
+
+
+def _why_left_out(asked: Parallelism, estimates: list[GridEstimate], job: JobSize) -> str:
+    """Return a sentence on the config's own grid if that needs too much memory, or else nothing."""
+    for parallel, _, needs, _ in estimates:
+        is_asked = (parallel.stages, parallel.tensor) == (asked.stages, asked.tensor)
+        if is_asked and parallel.degrees.group_size == asked.degrees.group_size and not needs.fit(job):
+            device, host = map(gb, needs[:2])
+            return f" The config's own doesn't: a worker needs {device} GB on its device, and {host} GB on its host."
+    return ""
 
 
 def _row(estimate: GridEstimate, job: JobSize, tokens: int) -> list[str]:

@@ -105,6 +105,11 @@ def test_the_grids_that_fit_on_a_kind_of_gpu(capsys: pytest.CaptureFixture[str])
     assert "data sheet" in text
     assert all(int(row[0]) * int(row[1]) * int(row[2]) == 16 and float(row[4]) <= 80 for row in rows)
     assert len(grids("--gpu=B200")[1]) > len(rows) == len(grids("--gpu=B200", "--device-memory=80GB")[1])
+    assert re.search(r"own doesn't: a worker needs [\d.]+ GB on its device", text), "one stage is too few"
+    assert (
+        "own doesn't"
+        not in grids("--gpu=H100", f"--parallelism.stages={rows[0][0]}", f"--parallelism.tensor={rows[0][2]}")[0]
+    )
     text, (closest,) = grids("--gpu=H100", "--device-memory=1GB")
     assert "No grid fits; use more --devices" in text
     assert float(closest[4]) == min(float(row[4]) for row in rows)
