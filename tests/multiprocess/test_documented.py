@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from support.documented import ROOT, commands, sessions
+from support.documented import ROOT, commands, scripts_in, sessions
 
 from elaswave.cli.main import COMMANDS, main
 from elaswave.config import load
@@ -17,13 +17,12 @@ from elaswave.config import load
 ELASWAVE = str(Path(sys.executable).parent / "elaswave")
 FOUND = commands()
 SESSIONS = sessions()
-SCRIPT = re.compile(r"^```python\n(?=# (\w+\.py)$)(.*?)^```", re.MULTILINE | re.DOTALL)
-"""A document's scripts that begin with their names."""
 BEFORE = {"configs/train/lora.toml": "configs/train/importance.toml"}
 """Documents that say that they use what another one makes."""
 ELSEWHERE = ("bench", "inject", "serve", "top")
 """What takes long, or needs a job beside it; tests of their own run these."""
 DOWNLOADS = ("configs/train/smollm2.toml", "configs/train/chat.toml", "configs/train/chat_lora.toml")
+NOT_TYPED_HERE = (*DOWNLOADS, "README.md")  # test_readme_commands.py types that one at every commit
 OWN_SCRIPT = "train.py"  # the reader's, unless the document has it
 SHORTER = {"simulate": ("--days", "0.5"), "doctor": ("--burn-in", "1")}
 """What a command is given besides, so that it takes seconds in place of minutes."""
@@ -74,7 +73,7 @@ def test_a_launch_on_a_line_of_its_own_is_complete():
 
 def can_be_typed(words: tuple[str, ...], document: str) -> bool:
     is_elsewhere = words[1] in ELSEWHERE and "--keep" not in words
-    lacks_script = OWN_SCRIPT in words and OWN_SCRIPT not in dict(SCRIPT.findall((ROOT / document).read_text()))
+    lacks_script = OWN_SCRIPT in words and OWN_SCRIPT not in scripts_in(document)
     is_for_gpus = "-m" in words  # a framework's recipe; the tests of its adapter run a small one
     return not (is_elsewhere or lacks_script or is_for_gpus)
 
@@ -86,12 +85,12 @@ def typed_in(document: str) -> list[tuple[str, ...]]:
 @pytest.mark.slow
 @pytest.mark.draw(1)
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("document", [name for name in SESSIONS if typed_in(name) and name not in DOWNLOADS])
+@pytest.mark.parametrize("document", [name for name in SESSIONS if typed_in(name) and name not in NOT_TYPED_HERE])
 def test_a_document_can_be_typed_from_top_to_bottom(document, tmp_path):
     """In a folder that has nothing but the configs, the examples, and README.md as a text to train on."""
     for name in ("configs", "examples", "README.md"):
         (tmp_path / name).symlink_to(ROOT / name)
-    for name, script in SCRIPT.findall((ROOT / document).read_text()):
+    for name, script in scripts_in(document).items():
         (tmp_path / name).write_text(script)
     for words in [*typed_in(BEFORE.get(document, "")), *typed_in(document)]:
         command = [ELASWAVE, *words[1:], *SHORTER.get(words[1], ())]

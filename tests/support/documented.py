@@ -10,6 +10,7 @@ DOCUMENTS = ("README.md", "configs/README.md", "docs/*.md", "configs/*/*.toml", 
 PLACEHOLDERS = {"CONFIG": "configs/train/gpt_tiny.toml", "SCENARIO": "configs/faults/kill_one.toml"}
 INLINE = re.compile(r"`(elaswave [^`]+)`")
 ON_ITS_OWN = re.compile(r"^(?:#\s+)?(elaswave (?:[^#\n\\]|\\\n(?:#\s+)?)+)", re.MULTILINE)
+SCRIPT = re.compile(r"^```python\n(?=# (\w+\.py)$)(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 def commands() -> list[tuple[str, tuple[str, ...]]]:
@@ -20,6 +21,11 @@ def commands() -> list[tuple[str, tuple[str, ...]]]:
         for command in [*INLINE.findall(prose), *ON_ITS_OWN.findall(code)]:
             found.setdefault(_words(command), document)
     return [(document, words) for words, document in found.items()]
+
+
+def scripts_in(document: str) -> dict[str, str]:
+    """A document's scripts that begin with their names, by name."""
+    return dict(SCRIPT.findall((ROOT / document).read_text()))
 
 
 def section(page: Path, heading: str) -> str:
