@@ -279,9 +279,8 @@ def resolve(path: str, run_folder: Path | None = None, damage: DamageCheck = unc
         raise ConfigError(RESUME_SETTING, path, f"no such folder{hint}")
     if folder.is_file():
         raise ConfigError(RESUME_SETTING, path, "is a file; name the folder of a checkpoint or of a run")
-    raise ConfigError(
-        RESUME_SETTING, path, "holds no complete checkpoint; runs write some with --checkpoint.every_steps=N"
-    )
+    remedy = "use `auto` to resume only if there is one, or model.path for pretrained weights"
+    raise ConfigError(RESUME_SETTING, path, f"holds no complete checkpoint (see checkpoint.every_steps); {remedy}")
 
 
 def _in_configured_folder(run_folder: Path) -> list[Path]:

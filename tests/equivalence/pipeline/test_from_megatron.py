@@ -29,7 +29,8 @@ def block(language: str) -> str:
 def folder(tmp_path: Path, monkeypatch) -> Path:
     """The working folder, with the recipe and corpora in which each token is followed by the next number."""
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "configs").symlink_to(ROOT / "configs")
+    (tmp_path / "mixtral").mkdir()
+    (tmp_path / "mixtral/config.json").write_text(block("json"))
     (tmp_path / "recipe.toml").write_text(block("toml"))
     for name, first in (("web", 0), ("code", 16)):
         write_megatron(tmp_path / f"{name}_text_document", [first + np.arange(208) % 16] * 50, "uint16")

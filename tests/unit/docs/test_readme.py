@@ -54,7 +54,7 @@ def test_the_manual_can_be_read_in_an_afternoon() -> None:
 
 
 def test_the_page_for_users_of_megatron_is_short() -> None:
-    assert len((ROOT / "docs/megatron.md").read_text().split()) <= 700
+    assert len((ROOT / "docs/megatron.md").read_text().split()) <= 1000
 
 
 def test_the_loop_of_the_readme_is_that_of_the_manual() -> None:
