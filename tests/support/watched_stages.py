@@ -1,7 +1,7 @@
 """What pipelines on the stand-in for NCCL import to be measured and disturbed; it acts if WATCHED_STAGES is a folder.
 
 Each worker adds a line to `copies.jsonl` there for every list of operations that it has finished. In a group's
-transfers between stages after its first steps, member 1 removes the first of these files that exists, once:
+transfers between stages after its first step, member 1 removes the first of these files that exists, once:
 
     garble  and receives wrong bytes without any error, as from a sender that has been aborted
     die     and dies in place of a send, for which the receiver goes on waiting
@@ -25,8 +25,8 @@ from elaswave.communicator.torch_group import TorchGroup
 from elaswave.engines.pipeline.execution.executor import Executor
 from elaswave.state.zero.snapshots import Snapshots
 
-CALM_BATCHES = 3  # with sends and receives: that of connecting, and the updates of two steps
-CALM_TRANSFERS = 9  # after those, so that some gradients have been summed
+CALM_TRANSFERS = 9  # after a group's first step, so that some gradients have been summed
+_running = SimpleNamespace(step=0)
 _of_stand_in = Counter[str]()
 _of_snapshots = Counter[str]()
 _progress = Snapshots.progress
@@ -62,6 +62,7 @@ def _counted_progress(self: Snapshots) -> None:
 def _counted_run(self: Executor, operations: Any) -> None:
     before = _copied()
     _of_snapshots.clear()
+    _running.step = self._step
     _run(self, operations)
     if (folder := _folder()) is not None:
         line = {
@@ -84,7 +85,8 @@ def _disturbed_batch(self: Any) -> Any:
         self.connected, self.transfers = routes, 0
         return _end_coalescing(self)
     assert routes <= self.connected, "NCCL would connect them now, and could not be aborted meanwhile"
-    self.transfers += len(routes) == 1 and self._batches >= CALM_BATCHES
+    if len(routes) == 1:
+        self.transfers += _running.step > vars(self).setdefault("first_step", _running.step)
     order = next((path for path in (folder / "garble", folder / "die") if path.exists()), None)
     is_due = self._rank == 1 and len(routes) == 1 and self.transfers > CALM_TRANSFERS
     if order is None or not is_due or (order.name == "die") != any(self._sends):

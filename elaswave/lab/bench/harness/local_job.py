@@ -131,7 +131,7 @@ class LocalJob:
     def _make_node(self, seed: tuple[str, int], workers: int) -> NodeService:
         """Create a node service, not yet started, for `workers` workers; it finds the job at the address `seed`."""
         self._num_nodes += 1
-        times = {"suspicion_s": self._suspicion_s, "grace_s": 0.05, "wait_for_workers_s": 30, "start_timeout_s": 60}
+        times = {"suspicion_s": self._suspicion_s, "grace_s": 0.05, "wait_for_workers_s": 30}
         recorder = Recorder((JsonlSink(self.folder, node_id=f"mini{self._num_nodes}"),))
         timeouts = Timeouts(heartbeat_s=0.1, **times)
         min_nodes = 1 + self._guests
