@@ -570,7 +570,7 @@ def test_a_detector_that_only_warns_does_so_once_for_each_hang_and_kills_no_proc
     assert "is left running: it hangs at train.py:41" in hang
     assert "deadlock for 9 s at train.py:41 in load: they wait" in deadlock
     assert "its heartbeats stopped at silent.py:41" in silence
-    assert len({saved.path for saved in actions_of(node, SaveStacks)}) == 3
+    assert [re.search(r"hang-(-?\d)", saved.path)[1] for saved in actions_of(node, SaveStacks)] == ["1", "2", "3"]
     assert not actions_of(node, Kill)
     node.workers.evict(node.now, "a", "nobody reaches it")
     assert node.done(Kill) == ["a"]

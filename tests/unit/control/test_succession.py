@@ -7,6 +7,7 @@ from elaswave.control.detector import Evidence, NodeLiveness, Timeouts
 from elaswave.control.node.actions import ToWorker
 from elaswave.control.node.workers import NodeWorkers
 from elaswave.control.primary.membership import MembershipState, NodeState, next_view
+from elaswave.control.primary.succession import succession_after
 from elaswave.control.protocol import messages as msg
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import Mailbox
@@ -150,3 +151,17 @@ def test_launchers_start_only_a_few_successors_in_a_row(monkeypatch):
         assert "run" in starts[-1][successor.TRACKER_RUNS]
         starts.append(successor.variables_after(of_another, starts[-1]))
     assert len(starts) == successor.ATTEMPTS_MAX + 1
+
+
+def test_giving_up_a_successor_that_nobody_awaits_is_no_news():
+    node = Job("a").nodes["a"]
+    node.report_is_due = False
+    node.give_up_successor()
+    assert not node.report_is_due
+
+
+def test_the_role_stays_with_a_live_main_worker_although_another_claims_it():
+    job = Job("a")
+    job.send("a1", msg.IsMain())
+    reports = {"a": job.nodes["a"].report()}
+    assert succession_after(job.view, job.view.members, reports, ["a"]) == ("a0", None)

@@ -90,3 +90,7 @@ def test_ranks_count_through_a_group_then_the_shards_then_the_replicas():
 
 def test_only_groups_that_are_partly_there_miss_ranks():
     assert missing_ranks_by_group([11, 0, 1, 2, 3, 5], 3) == [[4], [9, 10]]
+
+
+def test_experts_lie_on_neighbouring_ranks():
+    assert Grid(shards=2, mp_size=4, experts=4).stride("experts") == (4, 1)

@@ -1,5 +1,7 @@
 """Checkpoints at a URL: whole by their last file, and read back in any cut."""
 
+import math
+
 import pytest
 import torch
 from support.checkpoint_parts import check_whole, checkpoints_in, part_of, write
@@ -114,3 +116,13 @@ def test_a_write_that_fails_midway_leaves_the_older_file(parent):
 
 def test_listings_are_not_cached_as_other_workers_write_there_too(parent):
     assert not parent.fs.dircache.use_listings_cache
+
+
+def test_another_attempt_at_the_newest_step_is_cleared_up_only_at_the_end(parent):
+    for index in range(2):
+        write(parent, index, step=2)
+    names = {path.name for path in folders.path_of_step(parent, 2).iterdir()}
+    write(parent, 0, 2, writers="job 7")
+    for before, stays in ((2, True), (math.inf, False)):
+        folders.remove_unfinished(parent, before)
+        assert ({path.name for path in folders.path_of_step(parent, 2).iterdir()} != names) == stays

@@ -17,7 +17,7 @@ LAYERS = (
 )
 
 
-def estimate(workers, stages, *, elements=(K, 3 * K), ops=(), copies=1, every_steps=0, **training):
+def estimate(workers, stages, *, elements=(K, 3 * K), ops=(), copies=1, every_steps=0, is_on_cpu=True, **training):
     """The memory of each worker, for layers with so many parameters and AdamW."""
     users = tuple((layer,) for layer in range(len(elements)))
     profile = Profile(costs=(1.0,) * len(elements), unit_elements=elements, users=users)
@@ -29,7 +29,8 @@ def estimate(workers, stages, *, elements=(K, 3 * K), ops=(), copies=1, every_st
             "checkpoint": {"every_steps": every_steps},
         }
     )
-    return memory_of(config, Footprint(profile=profile, layers=LAYERS[: len(elements)], state_bytes=12), plan, ops)
+    footprint = Footprint(profile=profile, layers=LAYERS[: len(elements)], state_bytes=12)
+    return memory_of(config, footprint, plan, ops, is_on_cpu=is_on_cpu)
 
 
 def test_a_stage_alone_computes_with_its_master_weights_and_keeps_the_snapshot_of_the_other():
@@ -95,3 +96,7 @@ def test_a_gpu_has_all_but_the_copies_and_its_host_has_no_sums_or_activations():
     memory = WorkerMemory(weights=1, sums=2, shard=4, snapshots=8, passes=16, checkpoint=32)
     assert memory.on_device() == 1 + 2 + 4 + 16
     assert sum(memory.on_host()) == 1 + 4 + 8 + 32
+
+
+def test_an_only_worker_needs_no_gradient_for_its_snapshot():
+    assert estimate(1, 1, is_on_cpu=False)["w0"].snapshots == 12 * 4 * K
