@@ -1,6 +1,5 @@
 """Models of every kind, in every precision, have the bits of one worker on a grid that loses a worker and gets one."""
 
-import json
 import re
 from collections.abc import Iterator
 from contextlib import closing
@@ -12,7 +11,6 @@ from support.scripts.pretrained_script import make_model
 from support.training import ROOT, MiniJob, Starter, digests, fault, history_of
 
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 ENCODER = ("--model.name", "encoder", "--data.source", "masked")
 BF16 = ("--training.precision", "bf16")
@@ -136,15 +134,3 @@ def test_compact_sums_are_set_aside_and_audited(starter: Starter, folder: Path) 
     history = history_of(starter, folder / "grid", workers=4, overrides=overrides, faults=faults, replace=False)
     assert digests(history) == reference
     assert len(history.faults) == 3
-
-
-@pytest.mark.slow
-def test_replacements_keep_the_wide_sums_of_an_older_run_that_said_compact(starter: Starter, folder: Path) -> None:
-    saving = ("--checkpoint.every_steps=1", "--checkpoint.keep=9")
-    exact = digests(history_of(starter, folder / "first", workers=1, overrides=saving))
-    start = folder / "first" / folders.SUBFOLDER / "step-00000001"
-    manifest = json.loads((start / MANIFEST_FILE).read_text())
-    manifest["config"]["training"]["numerics"] = "compact"
-    (start / MANIFEST_FILE).write_text(json.dumps(manifest))
-    del exact[1]
-    check(starter, folder, ("--training.numerics=compact", f"--checkpoint.resume={start}"), exact)

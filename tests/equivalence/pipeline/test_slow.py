@@ -6,6 +6,7 @@ Layers take a fixed time here, most of which their workers sleep, so that no oth
 import re
 from collections.abc import Mapping
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import pytest
@@ -110,7 +111,7 @@ def test_nobody_is_slow_where_nobody_is_slowed(starter: Starter, folder: Path, s
     assert [event for event in events if event["kind"] == Kind.SLOW] == []
     costs = [event["layers"] for event in events if event["kind"] == Kind.COSTS]
     assert len(costs) == STEPS // 2
-    forward, inputs, _ = costs[-1][-1]
+    forward, inputs, _ = map(fmean, zip(*costs[-1], strict=True))  # a busy machine shifts time among a stage's layers
     assert forward >= LAYER_S
     assert inputs >= 2 * LAYER_S, "a layer's backward takes twice as long"
 
