@@ -8,6 +8,7 @@ import os
 import shutil
 from pathlib import Path
 
+from elaswave.base import outages
 from elaswave.base.kernels import library
 from elaswave.launch import write_sandbox
 from elaswave.launch.command import short_path
@@ -22,7 +23,7 @@ CLOCK_SLACK_S = 5.0  # a file server's clock may be behind
 
 def _folder() -> Path | None:
     run_folder = first_folder()
-    return None if run_folder is None else run_folder.resolve() / FOLDER
+    return None if run_folder is None else run_folder.absolute() / FOLDER  # `resolve` would wait for the storage
 
 
 def keep(since_t: float) -> None:
@@ -39,7 +40,7 @@ def keep(since_t: float) -> None:
 def release() -> None:
     """Stop keeping files and delete those that were kept, as the script has resumed."""
     _record_in(b"", b"", 0.0)
-    remove()
+    outages.attempt(remove, None)
 
 
 def _record_in(folder: bytes, untracked: bytes, since_t: float) -> None:
