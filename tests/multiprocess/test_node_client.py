@@ -73,16 +73,18 @@ def test_a_worker_that_joins_a_failed_job_is_told_why_it_has_failed():
                 run_ranks(1, join, 3 * WAIT_S)
 
 
-def test_the_node_learns_of_a_further_training_without_waiting_for_a_heartbeat():
+def test_the_node_learns_of_each_training_without_waiting_for_a_heartbeat():
     def train_again(_):
         os.environ.update(environment)
         client = NodeClient.connect(deadline=Deadline(WAIT_S))
         with mock.patch.object(client, "_send") as send:
+            for step, stage in ((-1, "loading"), (0, "backward"), (1, "vote")):
+                client.report_progress(step, stage)
             client.report_training_ended()
             client.report_progress(0, "forward")
             client.report_progress(0, "reduce")
         client.close()
-        assert [call.args[0].stage for call in send.call_args_list] == ["rest", "forward"]
+        assert [call.args[0].stage for call in send.call_args_list] == ["backward", "rest", "forward"]
 
     with local_node("again", 1, Timeouts(suspicion_s=WAIT_S)) as environment:
         run_ranks(1, train_again, 3 * WAIT_S)

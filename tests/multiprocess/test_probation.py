@@ -54,7 +54,7 @@ def run(job, condition, failure=RAISE, options=(), **variables):
 
 
 @pytest.mark.slow
-@pytest.mark.draw(3)
+@pytest.mark.draw(2, always=["1-os.abort()-options2-SIGABRT"])
 @pytest.mark.parametrize(
     ("step", "failure", "options", "error"),
     [

@@ -80,7 +80,9 @@ class Failures:
         """
         if failed.lasting:
             return failed.error
-        if failed.step != self._step or len(self._errors) + len(self._killed) >= WORKERS_MAX:
+        # A crash may overtake the worker's first report of its step.
+        is_other_step = failed.step != self._step and bool(failed.error or failed.step >= 0)
+        if is_other_step or len(self._errors) + len(self._killed) >= WORKERS_MAX:
             self._step = failed.step
             self._errors = {}
             self._killed = set()

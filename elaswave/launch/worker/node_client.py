@@ -359,11 +359,11 @@ class NodeClient(NodeClientCore):
         points = self._pulse.points + 1  # a counter, by whose change the node sees progress
         this_worker.step = step
         self._stack_sent_at.clear()
-        was_after_training = self._pulse.stage == msg.AFTER_TRAINING
+        begins = self._pulse.step < 0 <= step or self._pulse.stage == msg.AFTER_TRAINING
         self._pulse = msg.Pulse(step=step, stage=stage, points=points, patience_s=patience_s)
         # The node must learn that a training begins or ends before the next heartbeat, as it stops a resting
-        # worker without a checkpoint.
-        if was_after_training or stage == msg.AFTER_TRAINING:
+        # worker without a checkpoint, and counts crashes by their step.
+        if begins or stage == msg.AFTER_TRAINING:
             self._send(self._pulse)
 
     def report_waiting(self, waits: bool) -> None:

@@ -93,6 +93,16 @@ def test_a_step_that_kills_all_its_workers_ends_the_job_after_a_few_tries():
     assert "every worker was killed in step 1, 3 times in a row" in found[-1]
 
 
+def test_a_kill_in_an_unknown_step_does_not_begin_that_count_anew():
+    failures = Failures()
+    for life in range(ROUNDS_MAX):
+        failures.published(view(2 * life + 1, [f"{life}a", f"{life}b"]))
+        empty = view(2 * life + 2, ())
+        assert failures.add(empty, failed(f"{life}a", error=""), 2) is None
+        verdict = failures.add(empty, failed(f"{life}b", -1, error=""), 2)
+    assert "every worker was killed in step 1, 3 times in a row" in verdict
+
+
 def test_failures_in_a_row_end_the_job_from_its_first_step_on_and_before_that_only_those_of_all():
     views = [view(1, "abcd"), view(2, "bcd"), view(3, "cd"), view(4, "d")]
     for step, verdicts in (
