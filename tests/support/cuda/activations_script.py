@@ -1,6 +1,7 @@
 """Tiny models with large activations, which log what each step copies to the host: KIND COLLECTIVES."""
 
 import sys
+from collections import Counter
 
 import cuda_kernels
 import torch
@@ -20,11 +21,19 @@ from elaswave.engines.pipeline.models.build import build_model
 
 WIDTH, LENGTH = 16, 32
 SEQUENCES = course.ACTIVATION_BYTES // (4 * WIDTH * LENGTH)
+copied = Counter()  # bytes, by direction
+
+
+def count_copies(targets, sources):
+    pairs = zip(targets, sources, strict=True) if isinstance(targets, list | tuple) else [(targets, sources)]
+    for target, source in pairs:
+        if isinstance(source, torch.Tensor) and source.is_cuda != target.is_cuda:
+            copied["to host" if source.is_cuda else "to device"] += source.nbytes
 
 
 def log_copies(step):
-    course.log(f"to-host-{step}", cuda_kernels.copied["to host"])
-    cuda_kernels.copied.clear()
+    course.log(f"to-host-{step}", copied["to host"])
+    copied.clear()
 
 
 def exchange(x, group):
@@ -94,4 +103,5 @@ def train_stages():
 
 
 if __name__ == "__main__":
+    cuda_kernels.count_copies = count_copies
     {"groups": train_a_group, "stages": train_stages}[sys.argv[1]]()

@@ -5,7 +5,6 @@ import logging
 import os
 import sys
 import warnings
-from collections import Counter
 
 import torch
 from torch._decomp import decomposition_table
@@ -21,7 +20,6 @@ driver = ctypes.CDLL("libcuda.so.1")
 # torch releases Python's lock around its kernels; extensions such as flash-attn keep it.
 launch = (ctypes.PyDLL("libcuda.so.1") if os.environ.get("STAND_IN_KEEPS_LOCK") else driver).stand_in_launch
 library = torch.library.Library("aten", "IMPL")
-copied = Counter()  # bytes, by direction
 
 
 def host_alias(tensor):
@@ -98,10 +96,7 @@ def with_cuda_types(name, operation):
 
 
 def count_copies(targets, sources):
-    pairs = zip(targets, sources, strict=True) if isinstance(targets, list | tuple) else [(targets, sources)]
-    for target, source in pairs:
-        if isinstance(source, torch.Tensor) and source.is_cuda != target.is_cuda:
-            copied["to host" if source.is_cuda else "to device"] += source.nbytes
+    """A script replaces this to see copies. A count kept here would be a variable of every script."""
 
 
 def kernel_for(name, operation):
