@@ -230,6 +230,7 @@ AUTOMODEL_INTERNALS = Patch(
         "nemo_automodel.recipes._dist_utils:parse_distributed_section",
         "nemo_automodel.components.loggers.metric_logger:MetricLogger._fp",
         "nemo_automodel.components.moe.layers:Gate._cumulative_expert_load",
+        "nemo_automodel.components.checkpoint._backports.filesystem:{_StorageInfo, _StoragePrefix}",
         "nemo_automodel.components.checkpoint.stateful_wrappers:_set_peft_state_dict",
         "nemo_automodel.components.moe.megatron.moe_utils:MoEAuxLossAutoScaler.main_loss_backward_scale",
         "nemo_automodel.components.models.deepseek_v41.model:DeepseekV41ForCausalLM._nemo_prepare_model_owned_dtensors",

@@ -18,6 +18,7 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 from nemo_automodel.components.checkpoint import checkpointing
+from nemo_automodel.components.checkpoint._backports.filesystem import _StorageInfo, _StoragePrefix
 from nemo_automodel.components.checkpoint.checkpointing import _init_peft_adapters
 from nemo_automodel.components.loggers.log_utils import RankFilter
 from nemo_automodel.components.loggers.metric_logger import MetricsSample
@@ -76,6 +77,7 @@ OTHER_BALANCE = (
 
 check_releases(AUTOMODEL_INTERNALS)
 AUTOMODEL_RECIPE.check()
+torch.serialization.add_safe_globals([_StorageInfo, _StoragePrefix])  # its writers of checkpoints send each other these
 
 
 def _init_adapters_reseeded(model: nn.Module, method: str) -> None:
