@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypedDict
 
@@ -275,9 +275,9 @@ def generators(device: torch.device) -> list[torch.Generator]:
     return [torch.default_generator, *by_index[device.index : device.index + 1]]
 
 
-def seed(key: int) -> None:
-    """Seed the generators of all accelerators that this process uses."""
+def accelerator_generators() -> Sequence[torch.Generator]:
+    """Return the default random generators of all accelerators; none while this process uses no accelerator."""
     accelerator = torch.accelerator.current_accelerator()
-    if accelerator is not None and (module := torch.get_device_module(accelerator)).is_initialized():
-        for generator in getattr(module, "default_generators", ()):
-            generator.manual_seed(key)
+    if accelerator is None or not (module := torch.get_device_module(accelerator)).is_initialized():
+        return ()
+    return getattr(module, "default_generators", ())

@@ -31,7 +31,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from elaswave.base.device import CPU
+from elaswave.base.device import CPU, accelerator_generators
 from elaswave.base.device_copies import copy_to_device
 from elaswave.base.splitmix import mix, signed
 from elaswave.errors import ConfigError
@@ -238,7 +238,13 @@ def _is_same_state(state: Any, other: Any) -> bool:
 
 @contextmanager
 def restoring(generators: Iterable[Any]) -> Iterator[None]:
-    """Restore the states of the generators at the end of this context."""
+    """Restore the states of the generators at the end of this context.
+
+    Torch's global generator stands for those of the accelerators, too, as they are seeded together.
+    """
+    generators = [*generators]
+    if torch.default_generator in generators:
+        generators += accelerator_generators()
     saved = SavedStates(generators)
     try:
         yield

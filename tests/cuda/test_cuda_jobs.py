@@ -61,6 +61,7 @@ def test_a_standby_has_its_data_and_takes_only_the_gpu_of_the_killed(case, folde
     logs_data = case.split()[0] not in SCRIPTS
     run = train(folder, "killed", case, kill_at=KILL_AT, spares=1, AWAITS_DATA=str(logs_data))
     run.check_same_bits(expected)
+    assert "has computed wrong" not in run.output, "the check of the new worker draws the same dropout masks"
     assert run.gpus_used == [0, 1, 1]
     assert run.workers_at_end == 2
     assert len(run.machine.log("nccl-forms")) == 4

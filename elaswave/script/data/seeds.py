@@ -28,7 +28,8 @@ def seed_all(seed: int, *position: int, script_generators: Iterable[Generator] =
     """Seed the generators of torch, `random` and numpy, and some of the script's own, by a position in the training."""
     key = key_of(seed, *position)
     rng_resharding.seed_global(key)
-    device.seed(key)
+    for of_device in device.accelerator_generators():
+        of_device.manual_seed(key)
     for number, generator in enumerate(script_generators):
         rng_resharding.seed(generator, key_of(key, number))
 

@@ -180,12 +180,11 @@ def test_a_closed_notifier_leaves_no_event_to_be_freed_while_the_interpreter_end
     assert reference() is None
 
 
-def test_any_accelerator_draws_the_same_on_all_workers(monkeypatch: pytest.MonkeyPatch):
+def test_the_generators_of_any_accelerator_are_found(monkeypatch: pytest.MonkeyPatch):
     module = SimpleNamespace(is_initialized=lambda: True, default_generators=[torch.Generator(), torch.Generator()])
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device("xpu"))
     monkeypatch.setattr(torch, "get_device_module", lambda _: module)
-    device.seed(7)
-    assert [one.initial_seed() for one in module.default_generators] == [7, 7]
+    assert device.accelerator_generators() == module.default_generators
 
 
 def test_memory_of_the_dead_is_waited_for_as_long_as_it_comes_back():

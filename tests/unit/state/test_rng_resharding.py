@@ -7,7 +7,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from elaswave.base import device
 from elaswave.errors import ConfigError
+from elaswave.script.data.seeds import seed_all
+from elaswave.state import rng_resharding
 from elaswave.state.rng_resharding import Streams, key_of
 
 SHAPE = (7, 5)
@@ -100,3 +103,13 @@ def test_noise_belongs_to_samples_too():
     assert float(together.std()) == pytest.approx(1, abs=0.05)
     with pytest.raises(ValueError, match="1 rows for 3 samples"):
         selected((1, 2, 3)).normals(0, 0, (1, 4))
+
+
+def test_restoring_undoes_all_that_a_seed_has_changed_also_on_an_accelerator(monkeypatch):
+    of_device = torch.Generator().manual_seed(1)
+    for module in (device, rng_resharding):
+        monkeypatch.setattr(module, "accelerator_generators", lambda: [of_device])
+    with rng_resharding.restoring(rng_resharding.GLOBAL_GENERATORS):
+        seed_all(7, 3)
+        assert of_device.initial_seed() != 1
+    assert of_device.initial_seed() == 1

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
+from elaswave.base.device import accelerator_generators
 from elaswave.job import Job, loop_of
 from elaswave.script.assigned import assigned
 from elaswave.script.data.streams import NO_BATCH
@@ -174,7 +175,7 @@ class SharedOutputs:
 
         They can if they have only tensors and plain values, and the call draws no random numbers and changes no buffer.
         """
-        random_states = rng_resharding.SavedStates(rng_resharding.GLOBAL_GENERATORS)
+        random_states = rng_resharding.SavedStates([*rng_resharding.GLOBAL_GENERATORS, *accelerator_generators()])
         clock = self._job.member.recorder.clock
         buffers = [(buffer, buffer._version) for module in self._modules for buffer in module.buffers()]
         self._job.member.await_device()
