@@ -26,7 +26,7 @@ SHOWS = {
     f"elaswave plan {PIPELINE} --lose 3 --dvfs.backend simulated": [r"simulated devices: 1 raised.*step time -\d"],
     "elaswave bench migration --workers 4 --widths 384 --repetitions 2": [
         "share of the stall that is saved",
-        "bytes per rank, interleaved / contiguous.* met",
+        "bytes per rank, interleaved / contiguous.* yes",
         "every step's digest equals that of one worker",
     ],
     "elaswave bench snapshot --sizes 1 --repetitions 4": ["no copies", "2 copies", "added"],
@@ -34,7 +34,7 @@ SHOWS = {
     "elaswave launch configs/train/classp.toml --workers 2": [r"digits.*\d %", r"clusters.*\d %"],
     "elaswave launch configs/train/ewc.toml --workers 2": [r"digits.*\d %", r"permuted digits.*\d %"],
     "elaswave run --workers 2 train.py": ["step 300/300"],
-    "elaswave doctor": ["torch", "transformers"],
+    "elaswave doctor": ["jobs can run here"],
 }
 """The commands that need no other one, and patterns of what they print."""
 
@@ -74,12 +74,12 @@ def test_a_kill_under_torchrun_moves_a_layer_and_the_report_shows_it(start):
     assert_shows(start(KILL))
     recovery = (r"rank 3 \(pid \d+\) died: SIGKILL", r"micro-batches 8\+8 \| 16", r"recovered in .*; step \d+ ended")
     assert_shows(job, *recovery, "step 40/40")
-    assert_shows(start(REPORT), "MTTR", "throughput", "goodput")
+    assert_shows(start(REPORT), "MTTR", r"\d tokens/s", "goodput")
 
 
 @pytest.mark.slow
 def test_the_scenario_kills_two_workers_and_the_check_finds_nothing(start):
-    assert_shows(start(FAULTS), r"rank 1 \(pid \d+\) died", r"rank [02] \(pid \d+\) died", "step 40/40")
+    assert_shows(start(FAULTS), "kill in backward, kill in restore", "step 40/40")
     assert_shows(start(CHECK), "ok: every sample was trained once", "ok: workers that did not fail kept")
 
 
