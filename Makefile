@@ -1,11 +1,10 @@
 # The environment in .venv is made on first use, and brought up to date when its requirements or the C sources change.
 
+RELEASE := $(shell cat .python-version)
 ifndef PYTHON
-PYTHON := $(shell command -v python3.11 || command -v python3)
+PYTHON := $(shell command -v python$(RELEASE) || echo python3)
 endif
-TORCH ?= torch==2.13.0
-CUDA_TORCH ?= torch==2.14.1
-TRITON ?= triton==3.9.0
+TORCH ?= torch==2.16.0
 SEED ?= 1
 COUNT ?= 300
 ONLY ?= *
@@ -18,7 +17,7 @@ BIN := .venv/bin
 # Tools call each other by name, as mutmut calls pyrefly.
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 PIP := $(BIN)/python -m pip install -qq --disable-pip-version-check
-PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" * (sys.version_info[:2] == (3, 11)))')
+PINS := -c constraints.txt
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ANY_OF_ONLY = $$(echo '$(filter-out *,$(ONLY))' | sed -E 's/[, ]+/ or /g')
 # pip compiles on one core, and also the packages' tests. Where PYTHONDONTWRITEBYTECODE is set, each worker would do it.
@@ -40,10 +39,10 @@ check: .venv/.stamp-dev docs  ## check style, types, layers and the manual, and 
 test: .venv/.stamp-dev  ## kill a worker of each engine, and compare with a healthy run
 	@$(PYTEST) -n 2 --max-jobs 30 -m 'smoke and not slow' tests/equivalence
 
-test-jobs: .venv/.stamp-dev .venv/.stamp-triton  ## run the other tests of CI: kills and resumes of every framework and feature
+test-jobs: .venv/.stamp-dev  ## run the other tests of CI: kills and resumes of every framework and feature
 	@$(PYTEST) -n 3 --max-jobs 530 --durations 20 -m 'processes and not smoke and not slow'
 
-test-slow: .venv/.stamp-dev .venv/.stamp-triton  ## run what CI leaves out; in four parts; PART=3 picks one, MARK=trl one adapter or engine
+test-slow: .venv/.stamp-dev  ## run what CI leaves out; in four parts; PART=3 picks one, MARK=trl one adapter or engine
 	@for part in $(PART); do $(PYTEST) -n 3 --max-jobs 460 -m 'slow and ($(MARK))' --ignore tests/cuda --part $$part/4 $(DRAW:%=--draw=%) || [ $$? = 5 ] || failed=1; done; exit $${failed:-0}
 
 compat: .venv/.stamp-dev  ## check that programs and stored runs of earlier releases keep working
@@ -74,7 +73,7 @@ clusters: .venv/.stamp-dev  ## run the recipes under a real Slurm, S3 server, ku
 automodel: .venv/.stamp-dev .venv/.stamp-automodel  ## test with NeMo Automodel, which needs a transformers of its own
 	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=$(CURDIR)/.venv/automodel/site-packages $(BIN)/python -m pytest -m slow tests/equivalence/integrations/test_automodel.py
 
-cuda: .venv/.stamp-dev .venv/.stamp-cuda .venv/.stamp-automodel  ## kill workers of torch's CUDA build, without a GPU; ONLY picks some
+cuda: .venv/.stamp-dev .venv/.stamp-automodel  ## kill workers of torch's CUDA build, without a GPU; ONLY picks some
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -v -n 2 -m slow -k "$(ANY_OF_ONLY)" tests/cuda
 
 bench: .venv/.stamp-bench  ## measure the main figures of docs/benchmarks.md
@@ -102,37 +101,29 @@ clean:  ## remove the environment and all caches; runs are kept
 	rm -rf .venv build dist *.egg-info .pytest_cache .ruff_cache .hypothesis .import_linter_cache
 	find elaswave tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.venv/bin/python:
-	@test -n "$(PYTHON)" || { echo "error: no python3 found; install Python 3.11 or newer" >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "error: $(PYTHON) is older than 3.11; try make PYTHON=/path/to/python3.11" >&2; exit 1; }
+# The name has the release, so an environment of another Python is made anew.
+.venv/bin/python$(RELEASE):
+	@$(PYTHON) -c 'import sys; sys.exit("%d.%d" % sys.version_info[:2] != "$(RELEASE)")' 2>/dev/null || { \
+		echo "error: ElasWave needs Python $(RELEASE), which $(PYTHON) is not."; \
+		echo "Get it with 'uv python install $(RELEASE)' or 'pyenv install $(RELEASE)', or from https://www.python.org/downloads/."; \
+		echo "If it isn't on your PATH then, run make PYTHON=/path/to/python$(RELEASE)"; \
+		exit 1; } >&2
 	@echo "==> making .venv with $(PYTHON)"
-	@$(PYTHON) -m venv .venv
+	@$(PYTHON) -m venv --clear .venv
 
-.venv/.stamp-torch: | .venv/bin/python
-	@echo "==> installing $(TORCH) (once; this is the big download)"
+.venv/.stamp-torch: .venv/bin/python$(RELEASE)
+	@echo "==> installing $(TORCH) (once; the build for CUDA takes 5.6 GB, and TORCH=URL picks one for CPUs)"
 	@$(PIP) --no-compile "$(TORCH)"
 	@touch $@
 
-# In a folder that only the tests of its kernels use: torch and other packages behave differently if they find it.
-.venv/.stamp-triton: | .venv/bin/python
-	@echo "==> installing $(TRITON), to interpret and compile the kernels"
-	@$(PIP) --no-deps --no-compile --upgrade --target .venv/triton "$(TRITON)"
-	@touch $@
-
-.venv/.stamp-cuda: | .venv/bin/python
-	@echo "==> installing $(CUDA_TORCH) for CUDA, in a folder of its own (once; 5.5 GB)"
-	@$(PIP) $(PINS) --no-compile --no-warn-conflicts --upgrade --target .venv/cuda/site-packages "$(CUDA_TORCH)"
-	@touch $@
-
-.venv/.stamp-automodel: | .venv/bin/python
+.venv/.stamp-automodel: | .venv/.stamp-torch
 	@echo "==> installing NeMo Automodel, in a folder of its own"
 	@$(PIP) --no-deps --no-compile --upgrade --target .venv/automodel/site-packages nemo-automodel==0.7.0 transformers==5.18.0 torchao==0.18.0
 	@touch $@
 
 .venv/.stamp-run: pyproject.toml $(wildcard elaswave/base/kernels/*.[ch]) .venv/.stamp-torch
 	@echo "==> installing elaswave"
-	@$(PIP) --no-compile -e .
+	@$(PIP) --no-compile $(PINS) -e .
 	@$(COMPILE)
 	@touch $@
 
@@ -155,12 +146,12 @@ clean:  ## remove the environment and all caches; runs are kept
 
 .venv/.stamp-gpu: pyproject.toml $(wildcard elaswave/base/kernels/*.[ch]) .venv/.stamp-torch
 	@echo "==> installing elaswave and transformers"
-	@$(PIP) --no-compile -e '.[transformers]'
+	@$(PIP) --no-compile $(PINS) -e '.[transformers]'
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run
 
 .venv/.stamp-bench: pyproject.toml $(wildcard elaswave/base/kernels/*.[ch]) .venv/.stamp-torch
 	@echo "==> installing elaswave and the rivals of its benches"
-	@$(PIP) --no-compile -e '.[bench]'
+	@$(PIP) --no-compile $(PINS) -e '.[bench]'
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run

@@ -2,27 +2,24 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import torch
+lazy from torch.utils.data import Dataset as Source
 
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.core.step import offer_steps
 from elaswave.engines.selection import pipeline_of, provide_group, restore_group
 from elaswave.errors import ConfigError, is_failure
-
-if TYPE_CHECKING:  # an engine is imported when the script first uses it
-    from torch.utils.data import Dataset as Source
-
-    from elaswave.engines.pipeline.build import Schedule
-    from elaswave.engines.pipeline.data.dataset import Dataset
-    from elaswave.engines.pipeline.data.torch_dataset import Collate
-    from elaswave.engines.pipeline.engine import PipelineEngine
-    from elaswave.engines.pipeline.execution.loss import LossSum
-    from elaswave.engines.pipeline.handles import Attempt, ModelHandle
-    from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
-    from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
+lazy from elaswave.engines.pipeline.build import Schedule
+lazy from elaswave.engines.pipeline.data.dataset import Dataset
+lazy from elaswave.engines.pipeline.data.torch_dataset import Collate
+lazy from elaswave.engines.pipeline.engine import PipelineEngine
+lazy from elaswave.engines.pipeline.execution.loss import LossSum
+lazy from elaswave.engines.pipeline.handles import Attempt, ModelHandle
+lazy from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
+lazy from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
 
 
 class Handle:
@@ -63,7 +60,7 @@ class PipelineCalls:
     member: Member
     _given: list[object]  # the script's objects that now belong to the job, such as its model and its data
 
-    def _layers_to_train(self, call: str, *, needs_model: bool) -> "PipelineEngine":
+    def _layers_to_train(self, call: str, *, needs_model: bool) -> PipelineEngine:
         """Return the pipeline engine for the public method that `call` names.
 
         Raises ConfigError if the job has finished, or if the method `needs_model` and none is registered.
@@ -77,13 +74,8 @@ class PipelineCalls:
         return engine
 
     def pipeline(
-        self,
-        model: object,
-        dataset: "Dataset | Source",
-        *,
-        loss: "LossSum | None" = None,
-        collate: "Collate | None" = None,
-    ) -> "ModelHandle":
+        self, model: object, dataset: Dataset | Source, *, loss: LossSum | None = None, collate: Collate | None = None
+    ) -> ModelHandle:
         """Register a model for pipeline parallelism, with its data; return its handle.
 
         Call it on every worker. The planner assigns layers and micro-batches to the workers, and again after a failure.
@@ -103,20 +95,18 @@ class PipelineCalls:
         Example:
             pipeline = job.pipeline(model, dataset, loss=loss_fn)
         """
-        from elaswave.engines.pipeline.handles import ModelHandle
-
         engine = self._layers_to_train("job.pipeline", needs_model=False)
         self._given += [model, dataset]
         return ModelHandle(engine, model, dataset, loss=loss, collate=collate)
 
     def shard(
         self,
-        make: "MakeOptimizer | torch.optim.Optimizer | Sequence[torch.optim.Optimizer]",
-        model: "ModelHandle",
+        make: MakeOptimizer | torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+        model: ModelHandle,
         *,
-        groups: "ChooseOptions | None" = None,
-        schedule: "Schedule | Sequence[Schedule | None] | None" = None,
-    ) -> "OptimizerHandle":
+        groups: ChooseOptions | None = None,
+        schedule: Schedule | Sequence[Schedule | None] | None = None,
+    ) -> OptimizerHandle:
         """Shard the optimizer of a pipeline over the workers, as ZeRO does; return its handle.
 
         Call it on every worker. A failed worker's shard is restored from an in-memory snapshot on another worker.
@@ -137,14 +127,12 @@ class PipelineCalls:
             pipeline = job.pipeline(model, dataset, loss=loss_fn)
             sharded = job.shard(lambda groups: torch.optim.AdamW(groups, lr=1e-3), pipeline)
         """
-        from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
-
         engine = self._layers_to_train("job.shard", needs_model=True)
         for given in (make, schedule):
             self._given += given if isinstance(given, list | tuple) else [given]
         return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
 
-    def attempts(self) -> "Iterator[Attempt]":
+    def attempts(self) -> Iterator[Attempt]:
         """Iterate over the `training.steps` steps of a pipeline. A step that a failure interrupts is yielded again.
 
         So is a committed step, if a failure has cut the script's code after it short. It is not trained again, and the
@@ -164,9 +152,7 @@ class PipelineCalls:
         engine = self._layers_to_train("job.attempts", needs_model=True)
         return offer_steps(self.member, self._attempt_maker(engine))
 
-    def _attempt_maker(self, engine: "PipelineEngine") -> "Callable[[], Attempt]":
-        from elaswave.engines.pipeline.handles import Attempt
-
+    def _attempt_maker(self, engine: PipelineEngine) -> Callable[[], Attempt]:
         return lambda: Attempt(engine)
 
 

@@ -4,7 +4,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.distributed import device_mesh
@@ -27,13 +27,14 @@ from elaswave.script.loop.checkpoints.position import position_for_script
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.outside_training import OutsideTraining
 from elaswave.state.checkpoint import folders, kept_file
-
-if TYPE_CHECKING:  # an engine is imported when the script first uses it
-    from elaswave.engines.pipeline.engine import PipelineEngine
-    from elaswave.engines.pipeline.handles import Attempt
-    from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.steps.evaluation import Evaluation
-    from elaswave.script.loop.steps.step import Step
+lazy from elaswave.engines.loop.engine import ReplicatedEngine
+lazy from elaswave.engines.pipeline.engine import PipelineEngine
+lazy from elaswave.engines.pipeline.handles import Attempt
+lazy from elaswave.engines.pipeline_script.body import ScriptBody, ScriptEnd
+lazy from elaswave.script.loop.checkpoints.resume import loop_to_resume
+lazy from elaswave.script.loop.loop import Loop
+lazy from elaswave.script.loop.steps.evaluation import Evaluation, share
+lazy from elaswave.script.loop.steps.step import Step
 
 
 def join(
@@ -41,7 +42,7 @@ def join(
     *,
     loggers: Sequence[Logger | Callable[[], Logger]] = (),
     callbacks: Sequence[object] = (),
-) -> "Job":
+) -> Job:
     """Connect this process to its job. Without a launcher, create a job of one process.
 
     Call it on every worker, in a `with` statement: the job ends with that block. A script may join several times in a
@@ -78,7 +79,7 @@ def join(
     return connect_job(config, recorder=recorder, probe=open_probe(recorder))
 
 
-def connect_job(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> "Job":
+def connect_job(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> Job:
     """Connect this process to its job as `join` does, with the config as it is and a given recorder and probe.
 
     Events go only to `recorder`. Faults come only from `probe`, which is called at each point where one may be
@@ -96,7 +97,7 @@ class Job(PipelineJob):
         self._supply_ranks: Callable[[Loop], object] = lambda _: None  # the add-on sets it for a framework's job
 
     @property
-    def device(self) -> "torch.device":
+    def device(self) -> torch.device:
         """This worker's device. On an accelerator, a standby blocks here until it gets a failed worker's place.
 
         Example:
@@ -148,10 +149,8 @@ class Job(PipelineJob):
         loop: Loop | None = getattr(member.engine, "loop", None)
         return member.view is not None if loop is None else loop.status.index >= 0
 
-    def _attempt_maker(self, engine: "PipelineEngine") -> "Callable[[], Attempt]":
+    def _attempt_maker(self, engine: PipelineEngine) -> Callable[[], Attempt]:
         """Return the maker of a script's attempts, with which its variables and its own work survive a failure."""
-        from elaswave.engines.pipeline_script.body import ScriptBody, ScriptEnd
-
         member = self.member
         if member.config.elasticity.script_state.is_off:
             member.set_body(ScriptEnd(member))
@@ -201,7 +200,7 @@ class Job(PipelineJob):
         after: int | Mapping[str, Any] = 0,
         epoch: int | None = None,
         limit: int | None = None,
-    ) -> "Iterator[Step]":
+    ) -> Iterator[Step]:
         """Iterate over optimizer steps. Each accumulates the gradients of `batches_per_step` batches over all workers.
 
         Call it on every worker; a job may run several loops in a row. After a failure the survivors finish the
@@ -255,8 +254,6 @@ class Job(PipelineJob):
             raise ConfigError(
                 "job.resume_epoch", f"training loop {loop.status.index + 1}", "call it before the first loop"
             )
-        from elaswave.script.loop.checkpoints.resume import loop_to_resume
-
         loop.status.first_index = self.on_main(lambda: loop_to_resume(loop))  # new workers begin with the same loop
         loop.status.has_skipped_epochs = loop.status.first_index > 0
         return loop.status.first_index
@@ -276,7 +273,7 @@ class Job(PipelineJob):
             raise ConfigError("job.position", "before job.steps", "read it in a step, after the loop over its batches")
         return position_for_script(loop_of(self))
 
-    def mesh(self, *, tp: int = 1) -> "device_mesh.DeviceMesh":
+    def mesh(self, *, tp: int = 1) -> device_mesh.DeviceMesh:
         """Return all workers as a device mesh: `mesh["dp"]` for `fully_shard`, `mesh["tp"]` for tensor parallelism.
 
         Call it on every worker, before `keep`. After a failure, the job reshards the model over the remaining workers.
@@ -293,13 +290,11 @@ class Job(PipelineJob):
             fully_shard(model, mesh=job.mesh()["dp"])
             job.keep(model, torch.optim.AdamW(model.parameters()))
         """
-        from elaswave.engines.loop.engine import ReplicatedEngine
-
         if self.member.has_finished or isinstance(self.member.engine, ReplicatedEngine):
             raise ConfigError("job.mesh", f"tp={tp}", "call it before job.keep, and shard the model with it")
         return engine_of(self.member, sharded_engine()).mesh(tp)
 
-    def share(self, loader: Any) -> "Evaluation":
+    def share(self, loader: Any) -> Evaluation:
         """Divide the batches of an evaluation among the workers.
 
         Call it on every worker, between two steps or after a loop. Survivors take over a failed worker's batches.
@@ -315,8 +310,6 @@ class Job(PipelineJob):
                 evaluation.log(correct=(model(x).argmax(-1) == y).sum())
             accuracy = evaluation.total("correct") / len(test_loader.dataset)
         """
-        from elaswave.script.loop.steps.evaluation import share
-
         return share(loop_of(self), loader)
 
     def save(self, path: str | os.PathLike[str], value: Any = None) -> None:

@@ -58,7 +58,7 @@ def _train(argv: Sequence[str]) -> None:
     train(config, recorder=recorder, probe=open_probe(recorder))
 
 
-def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe | None" = None) -> float:
+def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> float:
     """Join the job, train all steps, and return the last loss. Each step is repeated until it is committed."""
     from elaswave.core import joining
     from elaswave.engines.pipeline.build import optimizer_maker, schedule_of

@@ -23,7 +23,7 @@ LINGER_TIMEOUT_S = 60.0  # how long a replacement waits for the GPU; a healthy k
 class ChildProcess:
     """The end of a process that this one has started. Only `kill` reaps it, so until then its pid is not reused."""
 
-    def __init__(self, process: "subprocess.Popen[Any]") -> None:
+    def __init__(self, process: subprocess.Popen[Any]) -> None:
         self.pid = process.pid
         self._process = process
         self._end_deadline: Deadline | None = None  # from when it was killed, or was seen to end

@@ -52,10 +52,10 @@ class Keys:
         value = self.take(name)
         try:
             return None if value is None else kind(float(value))
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             raise self.error(name, value, "use a number") from None
 
-    def section(self, name: str) -> "Keys":
+    def section(self, name: str) -> Keys:
         """Take a nested block and return its keys. A missing block counts as empty."""
         return Keys(self.take(name, default={}), f"{self._source}{name}.")
 

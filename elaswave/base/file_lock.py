@@ -2,10 +2,12 @@
 
 import fcntl
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TextIO
+
+lazy import filelock  # few jobs need it
 
 from elaswave.base.clock import Deadline
 from elaswave.errors import DeadlineExceeded
@@ -15,7 +17,7 @@ LEASE_S = 120.0  # a holder on another machine that has not renewed its lease fo
 
 
 @contextmanager
-def locked(path: Path, deadline: Deadline, why_late: str) -> Iterator[TextIO]:
+def locked(path: Path, deadline: Deadline, why_late: str) -> Generator[TextIO]:
     """Lock a file, and yield it open for appending. Raises DeadlineExceeded with `why_late` at the deadline."""
     with path.open("a") as file, _acquire(file, deadline, why_late):
         yield file
@@ -40,8 +42,6 @@ def _lease(path: str, deadline: Deadline, why_late: str) -> AbstractContextManag
 
     filelock's `FileLock` raises on NFS without locks, and on Lustre a dead holder on another machine keeps it.
     """
-    import filelock  # late, as few jobs need it
-
     try:
         return filelock.SoftFileLease(path, lease_duration=LEASE_S).acquire(deadline.left_s())
     except filelock.Timeout:

@@ -11,7 +11,7 @@ import mmap
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from functools import partial
 from pathlib import Path
 
@@ -57,7 +57,7 @@ def write_file(
 
 
 @contextlib.contextmanager
-def removing_unfinished(path: Path) -> Iterator[None]:
+def removing_unfinished(path: Path) -> Generator[None]:
     """Remove the hidden files that killed writers of `path` have left, once the block has written `path`.
 
     Each block leaves a marker while it runs. Only a block that finds one lists the folder, which may be large.

@@ -1,4 +1,4 @@
-"""Looks for names in other libraries, and takes digests of their functions.
+"""Looks for names in other libraries, and takes signatures and digests of their functions.
 
 A target is written `package.module:Class.name`. A module that the script hasn't imported is read as text if that
 suffices: an import may take seconds, and changes the process.
@@ -6,9 +6,11 @@ suffices: an import may take seconds, and changes the process.
 
 import ast
 import hashlib
+import inspect
 import re
 import sys
-from collections.abc import Iterator
+from annotationlib import Format
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from importlib import import_module
 from importlib.util import find_spec
@@ -31,7 +33,7 @@ def resolve(target: str) -> list[object]:
             classes = [value for value in vars(import_module(module)).values() if isinstance(value, type)]
             return [vars(cls)[path[2:]] for cls in classes if path[2:] in vars(cls)]
         return [attrgetter(path)(import_module(module))]
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return []
 
 
@@ -53,6 +55,11 @@ def exists(target: str) -> bool:
     bases = [base for kind in resolve(f"{module}:{owner}") if isinstance(kind, type) for base in kind.__mro__]
     definitions = [(base.__module__, base.__qualname__) for base in bases] or [(module, owner)]
     return bool(owner) and any(_assigns(_source_of(*definition), name) for definition in definitions)
+
+
+def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    """Return a function's signature, even if its annotations have names that only a type checker imports."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)  # noqa: TID251
 
 
 def source_digest(target: str) -> str | None:
@@ -148,7 +155,7 @@ def _text_of(module: str) -> str:
     package, *inner = module.split(".")
     try:
         spec = find_spec(package)  # for an inner module it would import the outer ones
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return ""
     if spec is None:
         return ""

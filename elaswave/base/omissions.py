@@ -11,7 +11,7 @@ What follows depends on the work that has failed, also in scripts that import El
 """
 
 import traceback
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 
 from elaswave.base.log import Notices
@@ -35,7 +35,7 @@ def tell(lack: str, error: Exception) -> None:
 
 
 @contextmanager
-def tolerated(lack: str) -> Iterator[None]:
+def tolerated(lack: str) -> Generator[None]:
     """Turn an unforeseen error in the block into one warning that names `lack`, and go on after the block.
 
     An ElasWaveError is raised as usual. The block must not communicate with other workers.

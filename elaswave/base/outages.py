@@ -7,18 +7,15 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 PATIENCE_S = 2.0
 
-T = TypeVar("T")
-Default = TypeVar("Default")
 
 _stalled: set[threading.Thread] = set()
 os.register_at_fork(after_in_child=_stalled.clear)
 
 
-def attempt(access: Callable[[], T], default: Default) -> T | Default:
+def attempt[T, Default](access: Callable[[], T], default: Default) -> T | Default:
     """Call `access` in a thread and return its result, or `default` if it raises an OSError or stalls.
 
     While an earlier access still stalls, `default` is returned at once.

@@ -28,7 +28,7 @@ PACKAGE = Path(__file__).parents[1]
 UNTESTED = "has untested changes"
 TRY_IT = "to make it elastic, run `elaswave doctor SCRIPT` once on each host"
 
-in_use: dict[str, "Patch"] = {}  # by name, the patches of this process
+in_use: dict[str, Patch] = {}  # by name, the patches of this process
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +69,7 @@ class Patch:
         """The names of all that the patch rewrites, replaces or reads, with groups in braces expanded."""
         return map(as_chosen, _expanded(*self.rewrites, *self.replaces, *self.reads, *self.since))
 
-    def for_classes(self, names: Container[str]) -> "Patch":
+    def for_classes(self, names: Container[str]) -> Patch:
         """Return a copy of the patch that requires the private names of only these classes, the ones in use.
 
         A patch declares which private names of another library elaswave relies on.

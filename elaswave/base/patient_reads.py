@@ -7,7 +7,6 @@ import errno
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from elaswave.base.clock import Deadline
 
@@ -18,10 +17,8 @@ OUTAGE_ERRORS = frozenset(
     | {errno.ECONNRESET, errno.ECONNREFUSED, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH}
 )
 
-T = TypeVar("T")
 
-
-def wait_out(access: Callable[[], T]) -> T:
+def wait_out[T](access: Callable[[], T]) -> T:
     """Call `access` again and again while its storage is down, and return its result.
 
     After `OUTAGE_MAX_S`, its error is raised.
@@ -43,6 +40,6 @@ def exists(path: Path) -> bool:
     """
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True

@@ -2,15 +2,15 @@
 
 import importlib
 import importlib.util
-import inspect
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from importlib.util import find_spec
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from elaswave.base.add_on import AddOn
+from elaswave.base.foreign_code import signature_of
 from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError
 
@@ -18,8 +18,6 @@ LAB = "elaswave.lab"
 """Package of benchmarks, the simulator and research. The product doesn't import it: its `catalogue` lists its parts."""
 ADD_ON = "elaswave.integrations"
 """Package of the add-on for frameworks, which the product doesn't import either."""
-
-Plugin = TypeVar("Plugin")
 
 
 @cache
@@ -48,7 +46,7 @@ def add_on_part(name: str) -> Any:
     return importlib.import_module(add_on().parts[name]) if add_on().parts else None
 
 
-class Registry(Mapping[str, Plugin]):
+class Registry[Plugin](Mapping[str, Plugin]):
     """A mapping of names to parts of one kind: the product's, and the lab's, which are imported on first use."""
 
     def __init__(self, kind: str, builtin: Mapping[str, Plugin]) -> None:
@@ -113,7 +111,7 @@ def call_factory(key: str, value: str, factory: Callable[..., Any], *arguments: 
     problem: Exception | None = None
     for number in range(len(arguments), -1, -1):
         try:
-            inspect.signature(factory).bind(*arguments[:number])
+            signature_of(factory).bind(*arguments[:number])
         except (TypeError, ValueError) as error:
             problem = problem or error
             continue

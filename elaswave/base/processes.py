@@ -10,6 +10,8 @@ from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 
+lazy import psutil  # every process imports this module at its start
+
 from elaswave.base.limits import kernel_text
 from elaswave.base.topology import MACHINE_DIGITS
 
@@ -212,8 +214,6 @@ def port_holder(port: int) -> str:
 
     Other arguments may be secret. The text is empty if nobody listens, and for other users' processes.
     """
-    import psutil  # late, as every process imports this module at its start
-
     for connection in psutil.net_connections("tcp"):
         if connection.pid and connection.status == psutil.CONN_LISTEN and connection.laddr[1:] == (port,):
             program, *words = command_of(connection.pid)

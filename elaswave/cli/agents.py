@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -210,7 +210,7 @@ class Agents:
         job: JobSpec,
         begin_stop: Callable[[Sequence[mailbox.Mailbox]], Deadline],
         has_steps: Callable[[], bool] = lambda: True,
-        server: "ForkServer | None" = None,
+        server: ForkServer | None = None,
     ) -> None:
         """Prepare to start the agents of a job.
 
@@ -284,7 +284,7 @@ class Agents:
         self._mailbox.close()
 
     @contextmanager
-    def _handling_signals(self) -> Iterator[int]:
+    def _handling_signals(self) -> Generator[int]:
         """Handle stop signals while the agents run; yields a descriptor that becomes readable at a signal."""
         reader, writer = os.pipe()
         os.set_blocking(writer, False)

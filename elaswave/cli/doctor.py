@@ -41,6 +41,12 @@ from elaswave.launch.launch_settings import seeds_of
 from elaswave.run import run_folder
 from elaswave.run.run_folder import PARENT_VARIABLE, RUNS
 from elaswave.state.checkpoint.storage import Abilities
+lazy from elaswave.cli import (  # these need torch
+    burn_in,  # needs torch
+    doctor_gpus,
+    doctor_report,
+)
+lazy from elaswave.cli.doctor_report import REPORT_FILE, write_report  # needs torch
 
 OPEN_FILES_MIN = 256  # with fewer, a job of some dozen workers can't connect all of them
 OPEN_FILES_GOOD = 1024
@@ -333,8 +339,6 @@ def _limits(machine: Machine) -> Iterator[Finding]:
 
 def _burn_in(seconds: float) -> Iterator[Finding]:
     """Test the cores and accelerators for silent data corruption for `seconds`, and yield a finding for each kind."""
-    from elaswave.cli import burn_in  # needs torch
-
     for kind, results in burn_in.run_rounds(seconds).items():
         wrong = burn_in.count_wrong(results)
         problem = ", ".join(f"{name} in {count} of {len(results[name])} rounds" for name, count in wrong.items())
@@ -350,8 +354,6 @@ def _check_gpus(
     The drill is a small job over NCCL in which one worker is killed. `has_carried` means that NCCL has worked before
     the kill.
     """
-    from elaswave.cli import doctor_gpus, doctor_report  # these need torch
-
     gpus = doctor_gpus.describe_gpus()
     workers = min(_num_gpus(machine), args.workers or _num_gpus(machine))
     if not (can_run and workers > 1 and _needs_nccl(machine)):
@@ -449,8 +451,6 @@ def _conclude(args: argparse.Namespace, words: Sequence[str], machine: Machine, 
     verdict = f"no job can run here; failures: {failures}" if failures else "jobs can run here"
     verdict += f"; warnings: {warnings}" if warnings else ""
     if folder is not None:
-        from elaswave.cli.doctor_report import REPORT_FILE, write_report  # needs torch
-
         report = write_report(folder / REPORT_FILE, report, words, os.environ)
         verdict += f"\nto attach to a bug report: {short_path(folder / REPORT_FILE)}"
     if args.json:

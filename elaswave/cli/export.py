@@ -10,6 +10,8 @@ from elaswave.run.run_folder import find_run
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import refuse_damaged
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, read_manifest
+lazy from elaswave.engines.pipeline.export import export_pretrained
+lazy from elaswave.state.checkpoint import export, kept_file  # import torch only after checking the arguments
 
 
 def run(argv: Sequence[str]) -> int:
@@ -45,16 +47,12 @@ def _export(arguments: argparse.Namespace) -> int:
     is_name = "/" not in source and not Path(source).exists()
     folder = folders.resolve(str(find_run(source)) if is_name else source)
     refuse_damaged(folder)
-    from elaswave.state.checkpoint import export, kept_file  # import torch only after checking the arguments
-
     is_loop = (folder / folders.KEPT_FILE).exists()
     if is_loop and (arguments.universal or arguments.state):
         option, value = ("--universal", folder) if arguments.universal else ("--state", " ".join(arguments.state))
         why = f"remove it: {folder.name} is of a loop; its optimizers are in {folders.KEPT_FILE}, for torch.load"
         raise ConfigError(option, str(value), why)
     if arguments.transformers:
-        from elaswave.engines.pipeline.export import export_pretrained
-
         print(f"the model of step {export_pretrained(folder, target).step}: {target}")
         return 0
     if arguments.universal:

@@ -34,6 +34,7 @@ from elaswave.run.telling import FOLLOWED_VARIABLE
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import check_manifest, read_manifest
+lazy from elaswave.engines.deepspeed.settings import overrides_of
 
 REMEDY_BY_SUFFIX = {
     ".py": "is a script; start it with: elaswave run {options} {file}",
@@ -82,8 +83,6 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     if arguments.spares is not None:
         overrides = [*overrides, f"--elasticity.spares={arguments.spares}"]
     if arguments.deepspeed is not None:
-        from elaswave.engines.deepspeed.settings import overrides_of
-
         overrides = [*overrides_of(arguments.deepspeed, arguments.workers, arguments.config, overrides), *overrides]
     config = load(arguments.config, overrides)
     has_explicit_folder = "folder" in config.run.model_fields_set

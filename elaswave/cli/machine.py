@@ -30,6 +30,9 @@ from elaswave.errors import ElasWaveError
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.state.checkpoint.folders import parse_path
 from elaswave.state.checkpoint.storage import Abilities, nearest_existing, try_folder
+lazy from elaswave.base import device
+lazy from elaswave.base.kernels import in_torch
+lazy from elaswave.launch.agent import torch_contract
 
 NOBODY_LISTENS = "its host is up; no node listens at that port"  # which is right before the job has started
 CONNECT_TIMEOUT_S = 2.0
@@ -148,16 +151,11 @@ def _torch_facts() -> dict[str, Any]:
         return {}
     except (ImportError, OSError) as error:
         return {"torch_problem": str(error)}
-    from elaswave.launch.agent import torch_contract
-
     facts: dict[str, Any] = {"torch": torch.__version__, "torch_problem": torch_contract.why_too_old()}
     if dist.is_available():
         facts |= {"has_gloo": dist.is_gloo_available(), "has_nccl": dist.is_nccl_available()}
     if facts["torch_problem"]:
         return facts
-    from elaswave.base import device
-    from elaswave.base.kernels import in_torch
-
     facts["missing_torch_names"] = tuple(torch_contract.problems())
     if not (accelerators := tuple(device.kinds_and_sizes())):
         return {**facts, "gpu_problem": device.why_gpu_is_not_found()}
@@ -247,6 +245,6 @@ def _synchronized() -> bool | None:
     """Return whether the kernel considers the wall clock synchronized, or None if it doesn't tell."""
     try:
         state = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None
     return None if state < 0 else state != _TIME_ERROR

@@ -23,6 +23,8 @@ from elaswave.faults import scenario
 from elaswave.launch import launch_settings
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.reports import sinks
+lazy from elaswave.base import device
+lazy from elaswave.communicator import torch_group
 
 PORT_MAX = 65535
 DRIVER = Path("/dev/nvidia0")  # as in `device`, which imports torch
@@ -87,9 +89,6 @@ def check_device(config: Config) -> None:
     on_cpu = wanted == "cpu" or (wanted == "auto" and not DRIVER.exists())
     if on_cpu and kind in (Collectives.AUTO, Collectives.LINKS):
         return  # avoids importing torch, which takes a second
-    from elaswave.base import device
-    from elaswave.communicator import torch_group
-
     torch_group.check(kind, device.choose(wanted, 0))
 
 

@@ -21,6 +21,10 @@ from elaswave.config.training import Source
 from elaswave.engines.pipeline.data import sources
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
+lazy from elaswave.engines.pipeline.build import configured_groups, optimizer_maker, schedule_of
+lazy from elaswave.engines.pipeline.data.dataset import build_dataset
+lazy from elaswave.engines.pipeline.execution.layers import Layers
+lazy from elaswave.engines.pipeline.models.build import build_model
 
 QUIET_S = 3.0  # after this time, a message says what the command waits for
 USER_CODE_TIMEOUT_S = 120.0  # timeout for the user's own code; after it the job starts without the result
@@ -102,10 +106,6 @@ def _child_main(parent: Connection) -> None:
 
 def _try_groups(config: Config) -> None:
     """Match the config's parameter groups with the names of the model's parameters."""
-    from elaswave.engines.pipeline.build import configured_groups, optimizer_maker
-    from elaswave.engines.pipeline.execution.layers import Layers
-    from elaswave.engines.pipeline.models.build import build_model
-
     layers = Layers(build_model(config.model, config.training.seed), seed=config.training.seed)
     configured_groups(config.optimizer, layers.parameter_table, optimizer_maker(config.optimizer))
 
@@ -116,19 +116,13 @@ def try_out(config: Config) -> None:
         for name in names:
             import_named(key, name, ())
     if ":" in config.optimizer.name + config.optimizer.scheduler:
-        from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
-
         optimizer_maker(config.optimizer)
         schedule_of(config)
     if ":" in config.model.name:
-        from elaswave.engines.pipeline.models.build import build_model
-
         build_model(config.model, config.training.seed)
     if config.optimizer.groups:
         _try_groups(config)
     if any(":" in source.kind for source in trained_sources(config)):
-        from elaswave.engines.pipeline.data.dataset import build_dataset
-
         build_dataset(config)
 
 

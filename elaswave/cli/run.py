@@ -12,6 +12,8 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
+lazy import torch
+
 from elaswave.base import patient_reads
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.formatting import counted
@@ -184,8 +186,6 @@ def default_workers(devices: Path = Path("/dev")) -> int:
     """
     if not any(any(devices.glob(name)) for name in ACCELERATOR_FILES):
         return DEFAULT_WORKERS
-    import torch
-
     return torch.accelerator.device_count() or DEFAULT_WORKERS
 
 

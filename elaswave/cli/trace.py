@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.formatting import counted
@@ -30,9 +29,8 @@ from elaswave.run import run_folder
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
 from elaswave.state.checkpoint import folders
-
-if TYPE_CHECKING:
-    from elaswave.launch.agent.fork_server import ForkServer
+lazy from elaswave.launch.agent.fork_server import ForkServer  # imports torch
+lazy from elaswave.launch.agent.started_script import StartedScript
 
 POLL_S = 0.03
 AGENT_MODULES = ("elaswave.launch.agent.local_agent", "torch._dynamo", "torch.distributed.checkpoint")
@@ -248,9 +246,6 @@ class Player:
 
 def run_on_trace(config: Config, job: JobSpec, folder: Path, replay: TraceReplay) -> tuple[int, Path]:
     """Run until the trace or the job ends; returns the exit status, and the folder of the last run."""
-    from elaswave.launch.agent.fork_server import ForkServer  # imports torch
-    from elaswave.launch.agent.started_script import StartedScript
-
     player = Player(config, job.workers, replay)
     player.skip_to_machines()
     job = replace(job, min_nodes=1)
@@ -270,7 +265,7 @@ def run_on_trace(config: Config, job: JobSpec, folder: Path, replay: TraceReplay
         server.stop()
 
 
-def _run_once(config: Config, job: JobSpec, folder: Path, player: Player, server: "ForkServer") -> int:
+def _run_once(config: Config, job: JobSpec, folder: Path, player: Player, server: ForkServer) -> int:
     """Run the job until no agent is left, and return the command's exit status in case no further run follows."""
     observer = RunObserver(config, folder, None)
     agents = Agents(job, partial(StopDeadline, config.elasticity, folder, STOP_MARGIN_S), server=server)

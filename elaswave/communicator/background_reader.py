@@ -4,7 +4,7 @@ In place of messages, each worker counts its barriers in its own memory, which t
 """
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -29,7 +29,7 @@ class BackgroundReader:
     and in the last odd one. `counter_addresses` tell where each member has its own.
     """
 
-    def __init__(self, group: "Group", counters: torch.Tensor, counter_addresses: Sequence[int]) -> None:
+    def __init__(self, group: Group, counters: torch.Tensor, counter_addresses: Sequence[int]) -> None:
         """Keep access to each peer's memory, and the address of its barrier counters there."""
         self.rank = group.rank
         self.size = group.size
@@ -42,12 +42,12 @@ class BackgroundReader:
         }
         self._never_set = threading.Event()  # only used to sleep
 
-    def serves(self, group: "Group") -> bool:
+    def serves(self, group: Group) -> bool:
         """Return whether this reader belongs to the group, and the communicator has not been edited since."""
         return group is self._group and group.communicator.edit_count == self._communicator_edit_count
 
     @contextmanager
-    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[ExposedTensors]:
+    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Generator[ExposedTensors]:
         """Let all members read each other's tensors in place during this block; see `Group.exposing`."""
         table = packed_table_of(tensors)
         addresses = self._barrier(table.buffer_info()[0])

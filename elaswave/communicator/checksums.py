@@ -15,7 +15,7 @@ only later steps use.
 import hashlib
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -92,7 +92,7 @@ class Checksums:
         self._balance = Balance()
 
     @contextmanager
-    def gathering(self, whole: torch.Tensor, part: torch.Tensor) -> Iterator[None]:
+    def gathering(self, whole: torch.Tensor, part: torch.Tensor) -> Generator[None]:
         """Checksum samples of the all-gather of `part` into `whole` that this block launches.
 
         The input counts once for each receiver, and the results are subtracted, so the members' checksums cancel.
@@ -103,7 +103,7 @@ class Checksums:
         self._fetch(_sample(whole, self._size, self._part_length), partial(self._add_gathered, -1, labels))
 
     @contextmanager
-    def reducing(self, part: torch.Tensor, whole: torch.Tensor) -> Iterator[None]:
+    def reducing(self, part: torch.Tensor, whole: torch.Tensor) -> Generator[None]:
         """Checksum samples of the reduce-scatter of `whole` into `part` that this block launches.
 
         Inputs are added (+1) and results subtracted (-1), so the members' checksums cancel.
@@ -115,7 +115,7 @@ class Checksums:
         self._fetch(_sample(part, 1, self._part_length).to(wide), partial(add, -1, [own_label], part.dtype))
 
     @contextmanager
-    def shifting(self, sends: Messages, receives: Messages) -> Iterator[None]:
+    def shifting(self, sends: Messages, receives: Messages) -> Generator[None]:
         """Checksum samples of this block's sends (+1) and receives (-1), which must cancel over all members."""
         for receiver, tensor in sends:
             self._sample_message(1, self._rank, receiver, tensor)
@@ -162,7 +162,7 @@ class Checksums:
             self._in_flight.popleft()[1]()
 
     def _add_gathered(self, factor: int, labels: Sequence[object], rows: np.ndarray) -> None:
-        self._balance.gathers += factor * sum(map(_hash, labels, rows))
+        self._balance.gathers += factor * sum(map(_hash, labels, rows, strict=True))
 
     def _add_message(self, sign: int, label: object, rows: np.ndarray) -> None:
         self._balance.messages += sign * _hash(label, rows)

@@ -2,7 +2,7 @@
 
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
 
@@ -229,7 +229,7 @@ Addresses = Mapping[str, int]  # by worker id, the address of its tensor in its 
 
 
 @contextmanager
-def opened_for_reading(group: Channel, address: int) -> Iterator[Addresses]:
+def opened_for_reading(group: Channel, address: int) -> Generator[Addresses]:
     """Let all members read this one's tensor at `address` until all have left the block; yields their addresses.
 
     The last round confirms that no tensor changed before all members had read it. A member that is interrupted doesn't
@@ -325,7 +325,7 @@ class ExposedTensors:
     def __init__(
         self,
         rank: int,
-        own_table: "array[int]",
+        own_table: array[int],
         addresses: Sequence[int],
         copy: CopyFromMember,
         meet: Callable[[], object],
@@ -355,7 +355,7 @@ def table_of(tensors: Sequence[torch.Tensor | None]) -> Table:
     return [(0, 0) if tensor is None else (tensor.data_ptr(), tensor.itemsize) for tensor in tensors]
 
 
-def packed_table_of(tensors: Sequence[torch.Tensor | None]) -> "array[int]":
+def packed_table_of(tensors: Sequence[torch.Tensor | None]) -> array[int]:
     """Return the tensors' addresses and element sizes in one piece of memory, for other members to read."""
     return array("Q", chain.from_iterable(table_of(tensors)))
 

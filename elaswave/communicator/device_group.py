@@ -4,7 +4,7 @@ A side stream copies the next block to pinned memory while one is reduced; the h
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import accumulate, pairwise
 
@@ -95,7 +95,7 @@ class DeviceGroup(NoMemoryAccess):
         self.size = group.size
 
     @contextmanager
-    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Generator[Callable[[torch.Tensor], None]]:
         """Reduce a device tensor block by block through host memory; see `Group.reducing`.
 
         A block has at most `block_elements(size)` elements of each member.

@@ -1,6 +1,6 @@
 """A group: chooses the algorithm of each collective. Sums are taken in order of rank."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 
@@ -52,7 +52,7 @@ class Group(Channel):
             reduce_next(out)
 
     @contextmanager
-    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Generator[Callable[[torch.Tensor], None]]:
         """Reduce one tensor in several parts: yields a function that does the next one, given its `out`.
 
         `x` must not change until all members have left the `with`; `blocks` has the `spans` of each part, in order.
@@ -65,7 +65,7 @@ class Group(Channel):
             yield lambda out: self._reduce_scatter(x, source, addresses, out, next(remaining))
 
     @contextmanager
-    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[collectives.ExposedTensors | None]:
+    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Generator[collectives.ExposedTensors | None]:
         """Let all members read each other's tensors directly in their memory; yields None when they can't.
 
         Every member exposes the same number. They must not change until all have left the block, or have called the

@@ -14,7 +14,7 @@ The thread needs Python's lock. If it hasn't run for a second, `backstop` acts i
 import select
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Protocol
@@ -88,7 +88,7 @@ class Guard:
             self._thread.join(timeout_s)
 
     @contextmanager
-    def launching(self) -> Iterator[None]:
+    def launching(self) -> Generator[None]:
         """Watch the operation that this block launches.
 
         The block also contains the `wait()` that orders the current stream after the operation.
@@ -119,7 +119,7 @@ class Guard:
                 next_check = Deadline(REPORT_S)
                 try:
                     self._check_progress()
-                except (RuntimeError, OSError):  # of the device, or of a closed link: the main thread gets it, too
+                except RuntimeError, OSError:  # of the device, or of a closed link: the main thread gets it, too
                     self._group.end()
 
     def _has_lost_member(self) -> bool:

@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import numpy as np
 
@@ -192,7 +191,6 @@ NOTES_MAX = 1 << 14
 Payload = bytes | memoryview
 EarlyFrame = tuple[Link, Frame, Payload | None]
 """A frame that arrived before its receive was posted, and its payload."""
-T = TypeVar("T")
 
 
 class Inbox:
@@ -337,7 +335,7 @@ class Inbox:
         return queue[0] if queue else None
 
 
-def _pop(queues: dict[Key, deque[T]], key: Key) -> T | None:
+def _pop[T](queues: dict[Key, deque[T]], key: Key) -> T | None:
     """Remove and return the first item of a key's queue, or None.
 
     An emptied queue is deleted, as every operation has a key of its own.

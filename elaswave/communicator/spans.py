@@ -118,7 +118,7 @@ def flat(tensor: torch.Tensor) -> np.ndarray:
         )
     try:
         return tensor.numpy().reshape(-1).view(np.uint8)
-    except (TypeError, RuntimeError):  # it has a gradient, or a dtype that numpy lacks
+    except TypeError, RuntimeError:  # it has a gradient, or a dtype that numpy lacks
         return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
 
 

@@ -21,7 +21,7 @@ gloo listens at the same address as the built-in transport. An operation of gloo
 import base64
 import os
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
@@ -185,7 +185,7 @@ class NoMemoryAccess:
     """A base for groups whose members can't read each other's memory; see `Group.exposing`."""
 
     @contextmanager
-    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[None]:
+    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Generator[None]:
         yield None
 
 
@@ -406,7 +406,7 @@ class TorchGroup(NoMemoryAccess):
             offset += local_size
 
     @contextmanager
-    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Generator[Callable[[torch.Tensor], None]]:
         """Yield a function that reduce-scatters the next of these `blocks` of `x`; see `Group.reducing`."""
         remaining = iter(blocks)
         yield lambda out: self.reduce_scatter(x, out, next(remaining))

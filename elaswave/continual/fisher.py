@@ -7,10 +7,10 @@ survives failures as in any loop. Each step adds its part to the importances, wh
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Generator, Iterable, Mapping, Sized
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -20,9 +20,7 @@ from elaswave.continual.shards import local, optimized, placed_like
 from elaswave.engines.pipeline.execution.modules import evaluating
 from elaswave.engines.selection import loop_of
 from elaswave.errors import ConfigError
-
-if TYPE_CHECKING:  # a config's job doesn't load the handle of scripts
-    from elaswave.job import Job
+lazy from elaswave.job import Job  # a config's job doesn't load the handle of scripts
 
 
 class Fisher:
@@ -89,7 +87,7 @@ class Fisher:
 
     def measure(
         self,
-        job: "Job",
+        job: Job,
         samples: Any,
         loss: Callable[[Any], Tensor],
         *,
@@ -122,7 +120,7 @@ class Fisher:
                     step.log(loss=sample_loss)
                 self.absorb(job, len(step.batches) / num_samples)
 
-    def _keep_in(self, job: "Job") -> None:
+    def _keep_in(self, job: Job) -> None:
         """Register the importances as state of the job, and have it reduce the gradients of all measured parameters.
 
         A job sums only the gradients of its optimizers' parameters, so the others get an optimizer that never steps.
@@ -143,7 +141,7 @@ class Fisher:
     # -- the parts of a measurement, for the loops of frameworks -----------------------------------------------
 
     @contextmanager
-    def measuring(self) -> Iterator[None]:
+    def measuring(self) -> Generator[None]:
         """Put the model in `eval()` and let all measured parameters get gradients, within this context."""
         frozen = [name for name, parameter in self._of_model().items() if not parameter.requires_grad]
         self._set_trained(frozen, True)
@@ -159,7 +157,7 @@ class Fisher:
             parameters[name].requires_grad_(is_trained)
 
     @torch.no_grad()
-    def absorb(self, job: "Job", factor: float) -> None:
+    def absorb(self, job: Job, factor: float) -> None:
         """Add a step's squared gradients, times `factor`, to the importances, and discard all gradients.
 
         Call it after the step's batches. No optimizer gets a gradient.
@@ -220,7 +218,7 @@ def resting_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimiz
     return torch.optim.SGD([*parameters], lr=0.0)
 
 
-def backward_squared(job: "Job", loss: Tensor) -> None:
+def backward_squared(job: Job, loss: Tensor) -> None:
     """Run a backward pass that adds the squares of its gradients to `.grad`, before any sum over workers."""
     if loss.numel() != 1:
         raise ConfigError("loss", f"of shape {tuple(loss.shape)}", "must be one number for the sample")

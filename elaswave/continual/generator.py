@@ -30,6 +30,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+lazy from transformers.utils.constants import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 
 from elaswave.continual.ewc import EWC, mean_squares
 from elaswave.errors import ConfigError
@@ -65,8 +66,6 @@ def clip_pixels(images: Tensor, size: int = 224) -> Tensor:
 
     CLIP's own image processor would cut off their gradients.
     """
-    from transformers.utils.constants import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
-
     resized = functional.interpolate(images, (size, size), mode="bicubic", antialias=True)
     mean, deviation = images.new_tensor([OPENAI_CLIP_MEAN, OPENAI_CLIP_STD])[..., None, None]
     return (resized - mean) / deviation

@@ -10,14 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from elaswave.state.placeholders import is_sharded
+lazy from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, local_slice_of
 
 
 def local(tensor: Tensor) -> Tensor:
     """Return a tensor's local shard, or all of an unsharded tensor, as a plain tensor in the same memory."""
     if not is_sharded(tensor):
         return tensor.detach()
-    from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
-
     return local_shard_of(tensor)
 
 
@@ -32,8 +31,6 @@ def placed_like(values: Tensor, parameter: Tensor) -> Tensor:
         return values
     if not is_sharded(parameter):
         return values.to(parameter.device)
-    from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_slice_of
-
     if values.shape == parameter.shape:
         values = local_slice_of(values, parameter).clone(memory_format=torch.contiguous_format)
     return dtensor_like(values.to(parameter.device), parameter)

@@ -54,7 +54,7 @@ class Timeouts:
             )
 
     @classmethod
-    def from_settings(cls, settings: "Elasticity") -> Self:
+    def from_settings(cls, settings: Elasticity) -> Self:
         return cls(**settings.model_dump(include={field.name for field in fields(cls)}))
 
     @property

@@ -135,7 +135,7 @@ class CheckpointWriter:
             outcome = write()
             if outcome.path is not None:
                 save.on_complete(outcome, SYSTEM.monotonic() - save.started_s)
-        except (PeerLost, Fenced):
+        except PeerLost, Fenced:
             raise
         except Exception as error:  # torch's writers may raise anything
             return replace(outcome, problem=describe_failure(error))

@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import astuple
 from itertools import chain, starmap
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 
@@ -53,7 +53,6 @@ from elaswave.run.events import Recorder
 from elaswave.run.run_folder import NCCL_FAULTS_FOLDER
 from elaswave.run.telling import tell_warning
 
-Result = TypeVar("Result")
 Carrying = Group | TorchGroup | DeviceGroup
 Via = Callable[[Group], Carrying]  # group -> the backend for its tensors
 
@@ -121,7 +120,7 @@ class CollectiveBackend:
         self._edits = -1  # the communicator's `edit_count` for which the process groups were made
         self._members: tuple[str, ...] = ()  # the members that `_failures` were counted for
 
-    def carry(
+    def carry[Result](
         self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
         """Run a reduction on the best available backend, and return its result. Collective.
@@ -142,7 +141,7 @@ class CollectiveBackend:
                 break
         return work(lambda group: self._for_device(group, device))
 
-    def order(
+    def order[Result](
         self, everyone: Group, groups: Sequence[Group] | None, device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
         """Enqueue a reduction asynchronously on torch's process groups; without them, use the built-in transport.
@@ -307,7 +306,7 @@ class CollectiveBackend:
         self._communicator.wait(lambda: False, timeout_s, what=lambda: what, needs=lambda: everyone.peers)
         raise AssertionError("the wait ends with an error")
 
-    def carry_on(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
+    def carry_on[Result](self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
         """Run `work`, which exchanges a step's updated weights, on the backend that has reduced its gradients.
 
         If a process group fails, `work` runs again on the built-in transport.
@@ -382,7 +381,7 @@ class CollectiveBackend:
         self._has_staged |= isinstance(group, Group) and group.size > 1
         return DeviceGroup(group, self._staging)
 
-    def _run_checked(
+    def _run_checked[Result](
         self, everyone: Group, device: torch.device, work: Callable[[Via], Result]
     ) -> tuple[Result] | None:
         """Run `work` on the process groups; return its result in a tuple, or None if it failed on any member.
@@ -408,7 +407,7 @@ class CollectiveBackend:
         if self._successes >= SUCCESSES_TO_FORGET:
             self._failures = 0
 
-    def _attempt(self, device: torch.device, work: Callable[[Via], Result]) -> tuple[tuple[Result] | None, str]:
+    def _attempt[Result](self, device: torch.device, work: Callable[[Via], Result]) -> tuple[tuple[Result] | None, str]:
         """Run `work` on the process groups; return its result in a tuple, or None and why it failed on this member."""
         groups = self._groups or {}
         try:

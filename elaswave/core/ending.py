@@ -8,7 +8,7 @@ block.
 import dis
 import os
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Generator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
@@ -315,7 +315,7 @@ def is_left_by_choice(frame: FrameType | None) -> bool:
 
 
 @contextmanager
-def errors_end_worker(member: Member) -> Iterator[None]:
+def errors_end_worker(member: Member) -> Generator[None]:
     """Exit the worker on any error in this block, since Python swallows errors raised while it closes a loop.
 
     A process without a launcher finds the error in `error_at_loop_exit`.

@@ -70,7 +70,7 @@ class Engine:
 
     # -- a step: see `core.step` -------------------------------------------------------------------------------
 
-    def parameters_of_backward(self) -> Iterable["Tensor"]:
+    def parameters_of_backward(self) -> Iterable[Tensor]:
         """Return the parameters that get gradients in a backward pass, so that faults can be injected there.
 
         There are none if the engine marks that pass itself.

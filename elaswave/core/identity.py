@@ -152,7 +152,7 @@ def _code_digest(script: Path) -> str:
         return "unknown"
     try:
         return _short_digest(ast.dump(ast.parse(text)).encode())
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return _short_digest(text)
 
 

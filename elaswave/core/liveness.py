@@ -54,7 +54,7 @@ class Liveness:
         is_last: no other member has the state.
     """
 
-    def __init__(self, settings: Elasticity, client: "Client") -> None:
+    def __init__(self, settings: Elasticity, client: Client) -> None:
         """Set up a worker's progress reports to its agent, which detects hangs by timeouts based on step times."""
         self._settings = settings
         self._client = client

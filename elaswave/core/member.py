@@ -3,7 +3,7 @@
 import os
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
@@ -45,6 +45,7 @@ from elaswave.run.events import Phase, Recorder, Severity, StepPart, as_fields
 from elaswave.run.run_folder import mark_begun
 from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import threads
+lazy from elaswave.state.numerics import masked_attention  # workers on CPUs don't load it
 
 QUEUED_PASSES_MAX = 4  # passes that may be queued on a device
 COMPUTING_PARTS = (StepPart.FORWARD, StepPart.BACKWARD)  # parts of a step in which a worker computes
@@ -244,8 +245,6 @@ class Member(MemberCore):
         """
         device.enter(chosen, exactly=self.is_exact, replaces=replaces)
         if self.is_exact:
-            from elaswave.state.numerics import masked_attention  # workers on CPUs don't load it
-
             masked_attention.install(chosen)
         if chosen.type in in_torch.KINDS and (why := in_torch.why_not(chosen)):
             tell_warning(
@@ -376,7 +375,7 @@ class Member(MemberCore):
         self.part_fields = fields
 
     @contextmanager
-    def part(self, part: StepPart, **fields: Unpack[PassFields]) -> Iterator[None]:
+    def part(self, part: StepPart, **fields: Unpack[PassFields]) -> Generator[None]:
         """Mark a part of a step: it is reported, timed, traced and profiled, and faults can hit it."""
         self.part_fields = fields
         self.reach(part)
@@ -395,7 +394,7 @@ class Member(MemberCore):
             self.engine.note_computing(clock.monotonic() - start)
 
     @contextmanager
-    def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> Iterator[None]:
+    def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> Generator[None]:
         """Mark a phase of a recovery: it is reported, traced and profiled, and faults can hit it.
 
         `times` gets its seconds. `since` is its start on the monotonic clock, if it has begun before this block.

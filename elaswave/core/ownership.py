@@ -44,7 +44,7 @@ def records_of_framework(folder: Path) -> Path:
 class CheckpointLeases:
     """One worker's part in holding the leases of the checkpoint folders, for one training."""
 
-    def __init__(self, client: "Client", run: str) -> None:
+    def __init__(self, client: Client, run: str) -> None:
         """Prepare to hold leases on the job's checkpoint folders, so that no other job writes there meanwhile."""
         self._client = client
         self._run = run

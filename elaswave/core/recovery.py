@@ -47,7 +47,7 @@ class RecoveryReport(NamedTuple):
     def pack(self) -> list[int]:
         return [self.is_leaving, *self.main, *self.costs_version, *self.timings]
 
-    def unpack(self, row: Sequence[int]) -> "RecoveryReport":
+    def unpack(self, row: Sequence[int]) -> RecoveryReport:
         """Return the report in another member's row, whose parts are as long as those of this report."""
         is_leaving, was_named, has_setup, *numbers = row
         split = len(self.costs_version)

@@ -20,6 +20,7 @@ from elaswave.run.events import Recorder, Sink
 from elaswave.run.run_folder import CONFIG_FILE, FIRST_RUN_FOLDER, LATER_TRAINING, RUN_FOLDER_VARIABLE, write_config
 from elaswave.run.telling import is_followed
 from elaswave.state.checkpoint.folders import AUTO, resolve, run_of
+lazy from elaswave.reports.console import PlainProgress  # with all the reports, which no other worker needs
 
 _resumed: set[tuple[str, str]] = set()
 
@@ -90,8 +91,6 @@ def open_recorder(
     if config.run.opentelemetry:
         sinks.append(SafeSink(OpenTelemetry(Path(folder).name if folder else config.run.name)))
     if config.run.progress and not is_followed():
-        from elaswave.reports.console import PlainProgress  # with all the reports, which no other worker needs
-
         knows_steps = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
         total_steps = config.training.steps if knows_steps else 0
         sinks.append(PlainProgress(total_steps, samples_per_step=config.training.train_batch_size))

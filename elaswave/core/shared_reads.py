@@ -4,16 +4,14 @@ If that member can't read it, all raise its error.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from elaswave.communicator.group import Group
 from elaswave.errors import ConfigError
 from elaswave.state import states
 
-Value = TypeVar("Value")
 
-
-def read_once(group: Group | None, read: Callable[[], Value], ranks: Sequence[int] | None = None) -> Value:
+def read_once[Value](group: Group | None, read: Callable[[], Value], ranks: Sequence[int] | None = None) -> Value:
     """Call `read` on one member, and return its value on all.
 
     Collective among `ranks`, by default all members. The value must be `states.storable`. Raises PeerLost.

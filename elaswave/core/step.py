@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import compress
 from signal import SIGINT
-from typing import Any, TypeVar
+from typing import Any
 
 from elaswave.base.profiler import profiled
 from elaswave.communicator.group import Group
@@ -38,11 +38,10 @@ NO_STEP = (
     "job.shard has returned, not of your own optimizer, in every attempt; to stop, use `break`"
 )
 
-Attempt = TypeVar("Attempt")
 Gather = Callable[[list[Any]], Reports]  # this member's report -> the reports of all
 
 
-def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator[Attempt]:
+def offer_steps[Attempt](member: Member, make_attempt: Callable[[], Attempt]) -> Iterator[Attempt]:
     """Drive the training loop: join the job, and yield an attempt at each step until that step is committed.
 
     A step that a failure interrupts is yielded again. Each attempt lies between `begin_attempt` and `end_attempt`.

@@ -86,7 +86,7 @@ def _grids_of(config: Config, footprint: Footprint, degrees: Degrees, job: JobSi
             # A failure in the first stage leaves it the most activations, and one in the last gives it more layers.
             others = [replicas] * (stages - 1)
             cases = [pipeline.needs(sizes) for sizes in ([replicas - 1, *others], [*others, replicas - 1])]
-            device_bytes, host_bytes, step_s = map(max, *cases)
+            device_bytes, host_bytes, step_s = map(max, *cases, strict=True)
             after_failure = Needs(device_bytes, host_bytes + pipeline.recovery_bytes(groups), step_s)
         yield GridEstimate(parallel, replicas, healthy, after_failure)
 
@@ -110,7 +110,7 @@ class _Pipeline:
         chunks = [*pairwise(cut(self._layers_s, sizes * parallel.virtual_stages))]
         segments = [chunks[stage :: len(sizes)] for stage in range(len(sizes))]
         layers = [[layer for segment in of_stage for layer in range(*segment)] for of_stage in segments]
-        held, shards = zip(*map(self._held_and_shard, layers, sizes), strict=True)
+        held, shards = zip(*map(self._held_and_shard, layers, sizes, strict=True), strict=True)
         snapshots = [max(shards)] * min(config.snapshot.copies, job.workers - 1 or 1)
         rounds = [math.ceil(config.micro_batches / self._degrees.round_size / size) for size in sizes]
         workers = [

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -16,11 +16,12 @@ from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.loop.engine import ReplicatedEngine
+lazy from elaswave.engines.pipeline.engine import PipelineEngine
+lazy from elaswave.engines.sharded.engine import ShardedEngine
+lazy from elaswave.script.loop.engine import LoopEngine
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
-    from elaswave.engines.loop.engine import ReplicatedEngine
-    from elaswave.engines.pipeline.engine import PipelineEngine
-    from elaswave.engines.sharded.engine import ShardedEngine
     from elaswave.script.loop.loop import Loop
 
 PROCESS_GROUP = Patch(
@@ -43,8 +44,6 @@ ONE_ENGINE = (
     "keeps the script's variables without job.keep. In place of job.save and job.on_main inside its loop, write "
     "`if job.is_main:`; a failure there repeats that code"
 )
-
-Kind = TypeVar("Kind", "ReplicatedEngine", "PipelineEngine", "ShardedEngine")
 
 
 class HasMember(Protocol):
@@ -88,15 +87,13 @@ def restore_group() -> None:
         module.init_process_group = _init_process_group
 
 
-def sharded_engine() -> "type[ShardedEngine]":
+def sharded_engine() -> type[ShardedEngine]:
     """Import and return the class of the engine for sharded models.
 
     Raises ConfigError with an unsupported release of torch, with which even the import may fail.
     """
     check_torch_for_fsdp(torch.__version__)
     FSDP_INTERNALS.check()
-    from elaswave.engines.sharded.engine import ShardedEngine
-
     return ShardedEngine
 
 
@@ -119,19 +116,16 @@ def _knows_fully_shard() -> bool:
     return False
 
 
-def loop_of(job: HasMember) -> "Loop":
+def loop_of(job: HasMember) -> Loop:
     """Return the script's own training loop, selecting the replicated engine if no engine is selected yet.
 
     This is for integrations, which need more of the loop than scripts do.
     """
-    from elaswave.engines.loop.engine import ReplicatedEngine
-    from elaswave.script.loop.engine import LoopEngine
-
     engine = job.member.engine
     return (engine if isinstance(engine, LoopEngine) else engine_of(job.member, ReplicatedEngine)).loop
 
 
-def loop_for_kept_models(job: HasMember) -> "Loop":
+def loop_for_kept_models(job: HasMember) -> Loop:
     """Return the script's loop, after switching to the replicated engine if no model in `job.keep` is sharded.
 
     The sharded engine is selected as soon as a script imports `fully_shard`, which it need not use. Once that engine
@@ -140,23 +134,18 @@ def loop_for_kept_models(job: HasMember) -> "Loop":
     loop = loop_of(job)
     if loop.engine.computes_alone:  # it is the replicated engine already
         return loop
-    from elaswave.engines.loop.engine import ReplicatedEngine
-    from elaswave.engines.sharded.engine import ShardedEngine
-
     if isinstance(loop.engine, ShardedEngine) and not loop.engine.suits_kept_models():
         loop.engine.give_way_to(ReplicatedEngine(job.member))
     return loop_of(job)
 
 
-def pipeline_of(job: HasMember) -> "PipelineEngine":
+def pipeline_of(job: HasMember) -> PipelineEngine:
     """Return the job's pipeline engine, selecting it if no engine is selected yet."""
     PIPELINE_INTERNALS.check()
-    from elaswave.engines.pipeline.engine import PipelineEngine
-
     return engine_of(job.member, PipelineEngine)
 
 
-def engine_of(member: Member, kind: type[Kind]) -> Kind:
+def engine_of[Kind: (ReplicatedEngine, PipelineEngine, ShardedEngine)](member: Member, kind: type[Kind]) -> Kind:
     """Return the job's engine as one of this `kind`; the first call selects the engine.
 
     Raises:

@@ -15,6 +15,7 @@ from elaswave.reports.state import RunState
 from elaswave.run import event_fields
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
+lazy from elaswave.launch.unedited.gates import close_gate  # the workers of a config import this module
 
 NEEDS_ELASTIC_JOB = "needs an elastic job, and all processes of this script restart after a failure"
 
@@ -115,8 +116,6 @@ class ExternalInjector:
 
         An unedited script waits at such a gate until the fault has come, so that it can't run past the fault's step.
         """
-        from elaswave.launch.unedited.gates import close_gate  # late, as the workers of a config import this module
-
         for number, fault in enumerate(self.scenario.fault):
             name = f"{self.name}{number}"
             if fault.is_scheduled_externally or not fault.is_self_injected:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:  # needs torch, which is imported only where a worker injects 
 Refusal = tuple[str, str]  # a key of the fault, and the remedy
 Undo = Callable[[], None]  # ends a fault that was injected from outside
 
-KINDS: dict[str, type["Fault"]] = {}  # all kinds of faults by name, in the order of their definition
+KINDS: dict[str, type[Fault]] = {}  # all kinds of faults by name, in the order of their definition
 POINTS = (*map(str, StepPart), *map(str, Phase))  # what `phase` may name
 GUESSED_KINDS = {"hang": "stop", "deadlock": "hold", "crash": "kill", "straggler": "slow", "partition": "cut"}
 """Kinds that users guess, and those that they mean."""
@@ -54,7 +54,7 @@ class Process:
 class Worker:
     """The victim of a fault that a worker injects into itself, as the fault sees it."""
 
-    job: "Member"
+    job: Member
     name: str  # unique name of the fault in this run, and the rank; seeds random choices
     released: Callable[[], bool]  # whether somebody has released this worker, see `coordination.release`
 
@@ -167,7 +167,7 @@ class Fault(Section):
         raise NotImplementedError
 
     @classmethod
-    def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
+    def in_steps(cls, job: Member, faults: Sequence[Self]) -> None:
         """Apply the faults of this kind that last for whole steps to a worker; no `faults` means that they end."""
         raise NotImplementedError
 

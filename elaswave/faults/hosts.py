@@ -78,7 +78,7 @@ def find_router(run_folder: Path) -> Router | None:
     try:
         stored = json.loads((run_folder / FILE).read_text())
         router = Router(path=str(stored["path"]), hosts=int(stored["hosts"]))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
     return router if os.path.exists(router.path) else None
 

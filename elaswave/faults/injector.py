@@ -27,6 +27,8 @@ from elaswave.faults.scenario import FAULTS, Scenario, check_engine, load
 from elaswave.reports.ranks import RankState
 from elaswave.run.events import Recorder, StepPart
 from elaswave.run.run_folder import FIRST_RUN_FOLDER, RUN_FOLDER_VARIABLE, end_probation
+lazy from elaswave.engines.pipeline.engine import PipelineEngine  # few jobs have faults that need it
+lazy from elaswave.state.zero import snapshot_ring
 
 AWAIT_S = 2.0  # for a fault from outside; it never comes if other victims are missing, or if no launcher watches
 AWAIT_POLL_S = 0.005
@@ -201,9 +203,6 @@ def member_roles(job: Member) -> list[RankState]:
 
     The list is empty while these roles are being decided.
     """
-    from elaswave.engines.pipeline.engine import PipelineEngine  # few jobs have faults that need it
-    from elaswave.state.zero import snapshot_ring
-
     view = job.view
     if view is None:
         return []

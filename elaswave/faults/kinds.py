@@ -27,6 +27,8 @@ from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Target,
 from elaswave.faults.hosts import find_router
 from elaswave.launch.bootstrap import PARENT_PID
 from elaswave.run.events import StepPart
+lazy from elaswave.faults.bit_flips import flip  # needs torch
+lazy from elaswave.faults.wrong_results import set_faults  # needs torch
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
@@ -132,8 +134,6 @@ class Flip(Fault):
     """`copy`: the shard whose copy is corrupted; any if not set."""
 
     def in_worker(self, worker: Worker) -> Harm | None:
-        from elaswave.faults.bit_flips import flip  # needs torch
-
         return flip(worker.job, self.target, self.shard, f"{self.seed} {worker.name}")
 
     def refusals(self) -> Iterator[Refusal]:
@@ -161,7 +161,7 @@ class Slowdown(Fault):
     """How many times as long the passes take."""
 
     @classmethod
-    def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
+    def in_steps(cls, job: Member, faults: Sequence[Self]) -> None:
         """Slow the worker's passes down by the largest factor of these faults; without any, end the slowdown."""
         factor = max((fault.factor for fault in faults), default=1.0)
         job.set_slowdown(None if factor == 1 else lambda seconds: time.sleep((factor - 1) * seconds))
@@ -184,9 +184,7 @@ class Wrong(Fault):
     """Share of the operations that have this fault, at random."""
 
     @classmethod
-    def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
-        from elaswave.faults.wrong_results import set_faults  # needs torch
-
+    def in_steps(cls, job: Member, faults: Sequence[Self]) -> None:
         set_faults(job.device, faults)
 
 

@@ -288,7 +288,7 @@ def _settings(path: Path) -> Settings:
     """Read the settings that the checker needs from a run's config.json; the defaults if the file is unreadable."""
     try:
         given = json.loads(path.read_text())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return Settings()
     try:
         return Settings.model_validate(given)
@@ -320,7 +320,7 @@ def _parsed(line: bytes) -> object:
     except ValueError:  # pydantic's parser refuses lone surrogates, which Python's accepts
         try:
             return json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
 

@@ -80,7 +80,7 @@ class Scenario(Section):
 
     fault: tuple[SerializeAsAny[Fault], ...] = ()
 
-    def moved(self, *, steps: int = 0, seed: int = 0) -> "Scenario":
+    def moved(self, *, steps: int = 0, seed: int = 0) -> Scenario:
         """Return a copy whose faults come `steps` steps later, with `seed` added to their seeds for other choices."""
 
         def later(fault: Fault) -> Fault:

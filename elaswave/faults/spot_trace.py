@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, NamedTuple
 
 from pydantic import AliasPath, BaseModel, ConfigDict, Field, ValidationError
+lazy import numpy as np  # every command reads scenarios, and few need it
 
 from elaswave.base.encoding import read_text
 from elaswave.config.section import Section
@@ -56,8 +57,6 @@ class Trace(BaseModel):
 
         Which machines come and go is drawn at random.
         """
-        import numpy as np  # every command reads scenarios, and few need it
-
         random = np.random.default_rng(seed)
         peak = max(self.counts)
         available = frozenset[int]()

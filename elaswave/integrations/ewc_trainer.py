@@ -6,7 +6,7 @@ and checkpoints hold.
 """
 
 import copy
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -25,6 +25,7 @@ from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.integrations.transformers import Trainer
 from elaswave.job import loop_of
 from elaswave.state.placeholders import is_sharded
+lazy from elaswave.engines.sharded.optimizers.local_steps import use_shards
 
 EWC_TRAINER = Patch(
     name="ewc-trainer",
@@ -171,7 +172,7 @@ class EWCTrainer(_TrainerWithImportances):
             _FisherTrainer(self, samples).train()
 
     @contextmanager
-    def _updating_optimizer_if_sharded(self) -> Iterator[None]:
+    def _updating_optimizer_if_sharded(self) -> Generator[None]:
         """Switch the optimizer to the sharded parameters if the model is sharded within this context.
 
         A measurement may shard the model after the script has made its optimizer.
@@ -181,8 +182,6 @@ class EWCTrainer(_TrainerWithImportances):
         yield
         parameters = dict(self.model.named_parameters())
         if replaced := {old: parameters[name] for name, old in before.items() if parameters[name] is not old}:
-            from elaswave.engines.sharded.optimizers.local_steps import use_shards
-
             use_shards(optimizer, replaced)
 
 

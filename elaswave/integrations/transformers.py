@@ -61,6 +61,11 @@ from elaswave.run.run_folder import current_run_folder
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.steps.step import Step
 from elaswave.state.checkpoint.verified_reads import load_file
+lazy from elaswave.integrations.sharding.model import job_for_sharded_models
+lazy from elaswave.integrations.trainer.shard_io import load_unsharded
+lazy from elaswave.integrations.trainer.sharded_files import ShardedFiles
+lazy from elaswave.integrations.trainer.sharded_models import end_zero_training, shard_models
+lazy from elaswave.integrations.trainer.sharded_zero import act_as_deepspeed
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
@@ -239,8 +244,6 @@ class Elastic(_AnyTrainer):
             launched.check_joined(self.__job, "transformers", "Trainer")
             self.__steps = iter(())  # ends the loop, as the job may have further ones
         if self.__sharding is not None and self.__sharding.stays_whole and not self.__has_given_job:
-            from elaswave.integrations.trainer.sharded_models import end_zero_training
-
             end_zero_training(self, self.__job)
             self.__sharded_files = None
         return output
@@ -250,8 +253,6 @@ class Elastic(_AnyTrainer):
         self.args.seed = seed_of_job(self.args.seed)
         if self.__sharding is None:
             return launched.join(self.args.seed)
-        from elaswave.integrations.sharding.model import job_for_sharded_models
-
         return job_for_sharded_models(self.args.seed)
 
     def hyperparameter_search(self, *_: Any, **__: Any) -> Any:
@@ -323,8 +324,6 @@ class Elastic(_AnyTrainer):
         with nullcontext() if self.__sharding is None else as_sharded(self):
             self.__prepared = super()._prepare_for_training(max_steps, self.__loader, resume)
         if self.__sharding is not None and self.__sharding.zero is not None:
-            from elaswave.integrations.trainer.sharded_zero import act_as_deepspeed
-
             act_as_deepspeed(self, self.__job, self.__sharding)
         self.__progress.load_other_models(resume)
         stateful = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
@@ -370,9 +369,6 @@ class Elastic(_AnyTrainer):
         """Shard the models, and return the sharded ones besides the trained model; None without sharding."""
         if self.__sharding is None:
             return None
-        from elaswave.integrations.trainer.sharded_files import ShardedFiles
-        from elaswave.integrations.trainer.sharded_models import shard_models
-
         check_agreement(self.__sharding, self.args, self.__workers, max_steps)
         other_models = shard_models(self, self.__job, self.__sharding, max_steps)
         if self.__fsdp is not None:
@@ -536,8 +532,6 @@ class Elastic(_AnyTrainer):
         files = self.__sharded_files
         if (shards := shards_in(checkpoint)) is not None:
             if files is None:
-                from elaswave.integrations.trainer.shard_io import load_unsharded
-
                 load_unsharded(shards, self.model, [self.optimizer.optimizer], other_modules(self))
             else:
                 files.load_shards(shards)

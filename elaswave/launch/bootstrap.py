@@ -5,7 +5,7 @@ import ctypes
 import gc
 import os
 import signal
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Mapping
 
 EXIT_REFUSED = 65  # the job refused the worker, or the whole job has failed: restarting the worker would not help
 EXIT_FENCED = 66  # no longer a member; a new worker may join in its place
@@ -75,7 +75,7 @@ def _descends_from(ancestor: int) -> bool:
 
 
 @contextlib.contextmanager
-def without_garbage_collection() -> Iterator[None]:
+def without_garbage_collection() -> Generator[None]:
     """Turn garbage collection off in this context.
 
     This is for imports: what they make is no garbage, and to look for some would take a sixth of their time.

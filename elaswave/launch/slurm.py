@@ -295,7 +295,7 @@ def _append(descriptor: int, lines: bytes) -> None:
             try:
                 fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 time.sleep(LOCK_S / 100)
     with contextlib.suppress(OSError):  # a full disk must not stop the training
         while lines:

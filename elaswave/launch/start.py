@@ -13,6 +13,7 @@ import signal
 import sys
 
 from elaswave.launch.bootstrap import SUPERVISE, SUPERVISED, die_with_parent, without_garbage_collection
+lazy from elaswave.launch import supervise
 
 
 def start() -> None:
@@ -22,8 +23,6 @@ def start() -> None:
     """
     die_with_parent()
     if os.environ.get(SUPERVISE) == "1" and os.environ.get(SUPERVISED) != "1":
-        from elaswave.launch import supervise
-
         sys.exit(supervise.Supervisor([sys.executable, *sys.orig_argv[1:]]).run())
 
 

@@ -104,7 +104,7 @@ class History:
     wrong: tuple[Wrong, ...] = ()
     went_back: tuple[WentBack, ...] = ()
     notes: tuple[Note, ...] = ()
-    compacted: "CompactedSteps | None" = None  # of a long run: ordinary steps that `commits` and `spans` lack
+    compacted: CompactedSteps | None = None  # of a long run: ordinary steps that `commits` and `spans` lack
     skipped: int = 0  # number of invalid events
 
     def setting(self, section: str, key: str) -> Any:
@@ -173,7 +173,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         if reader := _READERS.get(kind):
             try:
                 parsed = reader(event)
-            except (KeyError, TypeError, ValueError, OverflowError):
+            except KeyError, TypeError, ValueError, OverflowError:
                 skipped += 1
             else:
                 parsed_by_class[type(parsed)].append(parsed)

@@ -11,6 +11,12 @@ from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
 from elaswave.run.event_files import Follower
 from elaswave.run.run_folder import read_config
+lazy from elaswave.reports.chrome_trace import trace
+lazy from elaswave.reports.compaction import CannotCompact, compact
+lazy from elaswave.reports.history import build_history
+lazy from elaswave.reports.page import page
+lazy from elaswave.reports.steps import micro_batches_per_step
+lazy from elaswave.reports.summary import build_report, json_parts
 
 if TYPE_CHECKING:  # not every worker and command needs them
     from elaswave.reports.history import History
@@ -23,29 +29,22 @@ LONG_BYTES = 32 << 20  # of events, from which a report compacts ordinary steps
 SILENT_S = 60.0  # a run on other machines counts as ended when it has written no event for this long
 
 
-def read_history(run_folder: str | Path) -> "History":
+def read_history(run_folder: str | Path) -> History:
     """Read the history of a run from all its events so far, skipping incomplete and malformed lines."""
-    from elaswave.reports.history import build_history
-
     folder = Path(run_folder)
     return build_history(Follower(folder).stream(), read_config(folder))
 
 
-def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History":
+def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> History:
     """Read the history of a run for its report, in little memory even if the run is long.
 
     With more than `bytes_min` of events, ordinary steps are kept as a few numbers each; see `compaction`.
     """
-    from elaswave.reports.history import build_history
-    from elaswave.reports.steps import micro_batches_per_step
-
     paths = Follower(run_folder).files()
     config = read_config(run_folder)
     micro_batches = micro_batches_per_step(config)
     with suppress(OSError):  # a spare's file has just got its final name
         if micro_batches is not None and sum(path.stat().st_size for path in paths) > bytes_min:
-            from elaswave.reports.compaction import CannotCompact, compact
-
             with suppress(CannotCompact):
                 events, compacted = compact(paths, micro_batches)
                 history = build_history(events, config)
@@ -54,7 +53,7 @@ def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History
     return read_history(run_folder)
 
 
-def is_over(run: "RunState") -> bool:
+def is_over(run: RunState) -> bool:
     """Return whether all agents of a run have ended, as far as this machine can see.
 
     Agents on other machines can't be seen: they count as ended once no event has come for `SILENT_S`.
@@ -65,7 +64,7 @@ def is_over(run: "RunState") -> bool:
     return None not in are_running or SYSTEM.wall() - run.newest_event_t > SILENT_S
 
 
-def _is_running(agent: "Agent") -> bool | None:
+def _is_running(agent: Agent) -> bool | None:
     """Return whether an agent's process is running; None if it is on another machine."""
     ticks = agent.started_ticks or processes.started_ticks(agent.pid)  # the start time tells a reused pid apart
     if processes.exists(agent.pid, ticks):
@@ -74,12 +73,8 @@ def _is_running(agent: "Agent") -> bool | None:
     return False if here else None
 
 
-def write_report(run_folder: str | Path, reference: str | Path | None = None) -> "RunReport":
+def write_report(run_folder: str | Path, reference: str | Path | None = None) -> RunReport:
     """Write report.json, report.html and trace.json; the reference is a run of the same config without faults."""
-    from elaswave.reports.chrome_trace import trace
-    from elaswave.reports.page import page
-    from elaswave.reports.summary import build_report, json_parts
-
     folder = Path(run_folder)
     history = read_long_history(folder) if reference is None else read_history(folder)  # a comparison needs all steps
     compared = None if reference is None else read_history(reference)

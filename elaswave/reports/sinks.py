@@ -7,6 +7,12 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
+lazy from opentelemetry import trace
+lazy from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+lazy from opentelemetry.sdk.resources import Resource
+lazy from opentelemetry.sdk.trace import TracerProvider
+lazy from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
 from elaswave.base.background_writes import background
 from elaswave.base.log import log
 from elaswave.config import Config
@@ -140,8 +146,6 @@ class OpenTelemetry:
 
     def _recovery(self, event: RawEvent) -> None:
         """Export a recovery as a span, with a child span for each phase that was collected since the last one."""
-        from opentelemetry import trace
-
         phases = self._phases
         self._phases = []
         start = min((phase["t0"] for phase in phases), default=event["t"])
@@ -161,11 +165,6 @@ class OpenTelemetry:
 
 def _provider(run: str) -> Any:
     """Create a tracer provider that exports spans by OTLP over HTTP, labelled with the name of the `run`."""
-    from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-    from opentelemetry.sdk.resources import Resource
-    from opentelemetry.sdk.trace import TracerProvider
-    from opentelemetry.sdk.trace.export import BatchSpanProcessor
-
     is_named = "OTEL_SERVICE_NAME" in os.environ or "service.name=" in os.environ.get("OTEL_RESOURCE_ATTRIBUTES", "")
     default_name = {} if is_named else {"service.name": "elaswave"}
     provider = TracerProvider(resource=Resource.create({**default_name, "elaswave.run": run}))

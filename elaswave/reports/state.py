@@ -141,7 +141,7 @@ class RunState:
         try:
             handle = getattr(self, f"_on_{kind}", None)
             text_and_tone = handle(event) if handle else None
-        except (KeyError, TypeError, ValueError, IndexError, OverflowError):
+        except KeyError, TypeError, ValueError, IndexError, OverflowError:
             return None
         if text_and_tone is None:
             return None

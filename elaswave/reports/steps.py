@@ -48,7 +48,7 @@ class Ledger:
     """The committed steps of a run, with the samples that were trained, lost or counted twice."""
 
     steps: tuple[CommittedStep, ...]  # without compacted ones, which are never the first or the last
-    compacted: "CompactedSteps | None" = None
+    compacted: CompactedSteps | None = None
     gaps: tuple[int, ...]  # steps between the first and the last that no rank committed; the first `GAPS_MAX` of them
     num_gaps: int  # their number
     samples_per_micro_batch: int  # 1 if the config is unknown; then samples are micro-batches

@@ -17,6 +17,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
+lazy from torch.utils.tensorboard import SummaryWriter
+
 from elaswave.run.event_reading import RawEvent, as_number
 from elaswave.run.events import LOGGED, Kind, logged_in
 
@@ -130,8 +132,6 @@ class TensorBoard(Tracker):
 
     def __init__(self, run_folder: str | Path) -> None:
         """Prepare to write into the run folder; the file is opened with the first point."""
-        from torch.utils.tensorboard import SummaryWriter
-
         super().__init__()
         self._run_folder = Path(run_folder)
         self._open_writer = SummaryWriter

@@ -13,13 +13,11 @@ A field with a default may be absent. The classes named `...Fields` are parts of
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
 from statistics import fmean, median
-from typing import Annotated, Any, ClassVar, Literal, TypedDict, TypeVar, dataclass_transform, get_type_hints
+from typing import Annotated, Any, ClassVar, Literal, TypedDict, dataclass_transform, get_type_hints
 
 from elaswave.base.formatting import duration, size
 from elaswave.run.events import Kind, Severity, severity_of
 from elaswave.run.work_assignment import WorkAssignment
-
-T = TypeVar("T")
 
 EVENT_CLASSES: dict[Kind, type] = {}
 """The class of each kind of event."""
@@ -31,13 +29,13 @@ def recorded(*, init: Literal[False] = False) -> Any:
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(recorded,))
-def shared_fields(plain: type[T]) -> type[T]:
+def shared_fields[T](plain: type[T]) -> type[T]:
     """Make a frozen dataclass of fields that several kinds of events have."""
     return dataclass(frozen=True, slots=True, kw_only=True)(plain)
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(recorded,))
-def event(kind: Kind) -> Callable[[type[T]], type[T]]:
+def event[T](kind: Kind) -> Callable[[type[T]], type[T]]:
     """Return a decorator that makes a frozen dataclass of an event's fields, and registers it for `kind`."""
 
     def make(plain: type[T]) -> type[T]:

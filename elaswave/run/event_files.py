@@ -243,5 +243,5 @@ def _parse_line(line: bytes, may_use_fast_parser: bool) -> Any:
             pass
     try:
         return json.loads(line, parse_int=bounded_integer)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

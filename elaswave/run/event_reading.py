@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import MISSING, fields
 from functools import cache
 from types import NoneType
-from typing import Any, TypeGuard, TypeVar, get_args, get_type_hints
+from typing import Any, TypeGuard, get_args, get_type_hints
 
-T = TypeVar("T")
+lazy from pydantic import TypeAdapter
 
 RawEvent = Mapping[str, Any]
 """An event as it was read from a file."""
@@ -36,7 +36,7 @@ def as_mapping(value: object) -> Mapping[str, Any]:
     return value if isinstance(value, Mapping) else {}
 
 
-def read(kind: type[T], event: RawEvent) -> T:
+def read[T](kind: type[T], event: RawEvent) -> T:
     """Return an event as an object of its class. Raises ValueError if a field is missing or impossible.
 
     Unknown fields are ignored, absent texts are empty.
@@ -51,8 +51,6 @@ def _reader(kind: type) -> tuple[Any, dict[str, Any]]:
 
     These are the fields without a default that are texts or may be None.
     """
-    from pydantic import TypeAdapter
-
     hints = get_type_hints(kind)
     required = {item.name: hints[item.name] for item in fields(kind) if item.default is MISSING}
     may_be_absent = {name: hint for name, hint in required.items() if hint is str or NoneType in get_args(hint)}

@@ -6,11 +6,10 @@ fields of its kind, see `event_fields`. The same objects feed the JSONL files, t
 
 from collections.abc import Callable, Mapping
 from enum import StrEnum
-from typing import Any, ClassVar, ParamSpec, Protocol, cast
+from typing import Any, ClassVar, Protocol, cast
 
 from elaswave.base.clock import Clock, SystemClock
 
-P = ParamSpec("P")
 EVENT_CLOCK = SystemClock()  # the fault `clock` doesn't set this one, or the events could not be compared in time
 
 
@@ -169,7 +168,7 @@ class Recorder:
         while self._deferred:
             self._deferred.pop(0)()
 
-    def emit(self, kind: Callable[P, TypedEvent], /, *_: P.args, **fields: P.kwargs) -> Mapping[str, Any]:
+    def emit[**P](self, kind: Callable[P, TypedEvent], /, *_: P.args, **fields: P.kwargs) -> Mapping[str, Any]:
         """Record and return an event; `kind` is its class in `event_fields`, by which `fields` are type-checked."""
         name = cast(type[TypedEvent], kind).kind
         if name is not Kind.SPAN:

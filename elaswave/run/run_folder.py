@@ -289,7 +289,7 @@ def read_config(folder: Path) -> Mapping[str, Any]:
     """Return the settings that a run has stored in its folder; empty if they are missing or damaged."""
     try:
         values = json.loads((folder / CONFIG_FILE).read_text(), parse_int=bounded_integer)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return {}
     return values if isinstance(values, dict) else {}
 

@@ -10,13 +10,11 @@ Events without a severity are progress, which `reports.console` prints.
 import logging
 import os
 from collections.abc import Callable
-from typing import Any, ParamSpec
+from typing import Any
 
 from elaswave.base.log import worker_log
 from elaswave.run.event_fields import Error, message_line
 from elaswave.run.events import Recorder, Severity, TypedEvent, severity_of
-
-P = ParamSpec("P")
 
 FOLLOWED_VARIABLE = "ELASWAVE_FOLLOWED"  # 1 when a command prints the run's events
 LOG_LEVELS = {Severity.INFO: logging.INFO, Severity.WARNING: logging.WARNING, Severity.ERROR: logging.ERROR}
@@ -27,7 +25,7 @@ def is_followed() -> bool:
     return os.environ.get(FOLLOWED_VARIABLE) == "1"
 
 
-def tell(recorder: Recorder, kind: Callable[P, TypedEvent], *args: P.args, **fields: P.kwargs) -> None:
+def tell[**P](recorder: Recorder, kind: Callable[P, TypedEvent], *args: P.args, **fields: P.kwargs) -> None:
     """Record an event with a `message` and a `severity`, and print it unless a command does."""
     event = recorder.emit(kind, *args, **fields)
     if not is_followed():

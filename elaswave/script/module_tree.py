@@ -23,10 +23,10 @@ class _Entries:
         self.names = [*chain.from_iterable(map(methodcaller("keys"), tables))]
         self.values = [*chain.from_iterable(map(methodcaller("values"), tables))]
 
-    def are(self, other: "_Entries") -> bool:
+    def are(self, other: _Entries) -> bool:
         """Return whether the other entries have the same names and the very same objects."""
         has_same_names = (self.sizes, self.names) == (other.sizes, other.names)
-        return has_same_names and all(map(is_, self.values, other.values))
+        return has_same_names and all(map(is_, self.values, other.values, strict=True))
 
 
 class ModuleTree:

@@ -128,7 +128,7 @@ class OnceStore:
             return MISSING
         try:
             return decode(_read(path), device)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return MISSING
         except (OSError, ValueError) as error:
             self._warn(f"the kept result {path} is computed again, as {error}")

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU
+from elaswave.base.foreign_code import signature_of
 from elaswave.state.state_copies import copy_state
 from elaswave.state.states import is_immutable
 
@@ -97,7 +98,9 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
     dtypes = {torch.float32, *(real.dtype for real in real_parameters if exactly)}  # narrow ones hide most differences
     same = torch.equal if exactly else partial(torch.allclose, atol=1e-6)
     try:
-        have_same_weights = all(all(map(same, run_trial(1, dtype), run_trial(ROWS, dtype))) for dtype in dtypes)
+        have_same_weights = all(
+            all(map(same, run_trial(1, dtype), run_trial(ROWS, dtype), strict=True)) for dtype in dtypes
+        )
     except Exception:
         return False
     return have_same_weights and len(shared_values) == len(dtypes)
@@ -138,7 +141,7 @@ def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
     except Exception as error:
         return _describe(error)
     weights_apart = [weight for weights, _ in apart for weight in chain(*weights)]
-    if not all(map(torch.equal, chain(*together), weights_apart)):
+    if not all(map(torch.equal, chain(*together), weights_apart, strict=True)):
         return "in a trial, parameters that were stepped apart got other weights than when they were stepped together"
     if any(settings != other for _, other in apart):
         return "in a trial, its groups or its shared state depended on which parameters it had stepped"
@@ -256,7 +259,7 @@ def _construct_state(
     if not optimizer.state:
         return
     stored = vars(optimizer) | optimizer.defaults
-    names = [*inspect.signature(type(optimizer)).parameters][1:]  # the first argument is the parameters
+    names = [*signature_of(type(optimizer)).parameters][1:]  # the first argument is the parameters
     groups = [{**group, "params": [*group["params"]]} for group in trial.param_groups]
     try:
         with torch.random.fork_rng(devices=[]):

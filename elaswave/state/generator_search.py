@@ -40,9 +40,9 @@ class HeldObject(NamedTuple):
 
     thing: Any
     name: str | int
-    holder: "HeldObject | None"
+    holder: HeldObject | None
 
-    def way_back(self) -> Iterator["HeldObject"]:
+    def way_back(self) -> Iterator[HeldObject]:
         """Yield this object, its holder, that one's holder and so on, up to the root of the search."""
         reached: HeldObject | None = self
         while reached is not None:

@@ -11,6 +11,7 @@ from functools import cache
 import torch
 
 from elaswave.base.splitmix import signed
+lazy from elaswave.state.philox_in_triton import masks as in_triton
 
 ROUNDS = 10
 MULTIPLIERS = (0xD2E7470EE14C6C93, 0xCA5A826395121157)
@@ -35,8 +36,6 @@ def masks(keys: torch.Tensor, size: int, threshold: int) -> torch.Tensor:
 def _draw_for(device: torch.device) -> Draw:
     """Return Triton's kernel if it gives the right bits on this device, or else torch's operations."""
     with contextlib.suppress(Exception):  # Triton may be missing, and a compiler can raise anything
-        from elaswave.state.philox_in_triton import masks as in_triton
-
         trial = torch.tensor(TRIAL_KEYS, device=device), TRIAL_SIZE, 1 << 15
         if torch.equal(in_triton(*trial), _in_torch(*trial)):
             return in_triton

@@ -24,7 +24,7 @@ Read next, in `engines.pipeline`: `KeyedDropout` in `models.transformer`, `Seede
 
 import math
 import random
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -237,7 +237,7 @@ def _is_same_state(state: Any, other: Any) -> bool:
 
 
 @contextmanager
-def restoring(generators: Iterable[Any]) -> Iterator[None]:
+def restoring(generators: Iterable[Any]) -> Generator[None]:
     """Restore the states of the generators at the end of this context.
 
     Torch's global generator stands for those of the accelerators, too, as they are seeded together.

@@ -373,7 +373,7 @@ def gather_packed(
         ]
     device_targets = [[target for target in rank_buffers if not target.is_cpu] for rank_buffers in targets]
     _gather_bytes(on_device, _bytes_of([tensor.to(device) for tensor in tensors if not tensor.is_cpu]), device_targets)
-    return [*map(unpack, skeletons, targets)]
+    return [*map(unpack, skeletons, targets, strict=True)]
 
 
 def _bytes_of(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:

@@ -94,8 +94,8 @@ def handed_out(name):
 def parameters(thing):
     """Each parameter as name, kind, default; None where Python cannot tell."""
     try:
-        signature = inspect.signature(thing)
-    except (TypeError, ValueError):
+        signature = inspect.signature(thing)  # noqa: TID251
+    except TypeError, ValueError:
         return None
     found = []
     for one in signature.parameters.values():

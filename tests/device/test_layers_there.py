@@ -104,7 +104,7 @@ def test_modules_of_a_script_stay_its_own():
                 seen.append(net(x).detach())
         return [*seen, *(parameter.detach() for parameter in net.parameters())]
 
-    assert all(map(torch.equal, trained("cpu"), trained("pretend")))
+    assert all(map(torch.equal, trained("cpu"), trained("pretend"), strict=True))
 
 
 class Router(nn.Module):
@@ -139,7 +139,7 @@ def test_experts_biases_in_bf16_have_the_bits_of_the_cpu():
                     optimizer.step()
         return [parameter.detach() for parameter in net.parameters()]
 
-    assert all(map(torch.equal, trained("cpu"), trained("pretend")))
+    assert all(map(torch.equal, trained("cpu"), trained("pretend"), strict=True))
 
 
 @pytest.mark.parametrize(("copies", "bytes_out", "bytes_in"), [(0, 12, 0), (1, 12 + 16, 16)])

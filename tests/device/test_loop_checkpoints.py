@@ -56,7 +56,7 @@ def test_a_checkpoint_is_written_behind_the_next_steps(tmp_path: Path, monkeypat
     state = kept_file.read(tmp_path / "step-00000002")
     assert torch.equal(state["kept"][0]["weight"], weights[1])
     again = train(tmp_path, f"--checkpoint.resume={tmp_path / 'step-00000002'}")
-    assert all(map(torch.equal, again, weights[2:]))
+    assert all(map(torch.equal, again, weights[2:], strict=True))
 
 
 def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch: pytest.MonkeyPatch):

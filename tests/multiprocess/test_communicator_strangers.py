@@ -99,7 +99,7 @@ def garbage(sock: socket.socket) -> None:
 def large_garbage(sock: socket.socket) -> None:
     try:
         sock.sendall(struct.pack("<Q", 0xFFFF_FFFF_FFFF_FFFF) * 200_000)
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         pass
 
 

@@ -49,7 +49,7 @@ def cgroup():
     try:
         folder = host_memory._memory_cgroups()[0] / f"elaswave-test-{os.getpid()}"
         folder.mkdir()
-    except (OSError, IndexError):
+    except OSError, IndexError:
         pytest.skip("no control group can be made")
     yield folder
     deadline = Deadline(60)

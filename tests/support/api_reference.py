@@ -161,7 +161,7 @@ def _in_job(example: str) -> str:
 
 def _signature(function: Any) -> str:
     """The arguments as they are typed, with their defaults."""
-    parameters = [each.replace(annotation=each.empty) for each in inspect.signature(function).parameters.values()]
+    parameters = [each.replace(annotation=each.empty) for each in inspect.signature(function).parameters.values()]  # noqa: TID251
     return str(inspect.Signature([each for each in parameters if each.name != "self"])).replace("<factory>", "{}")
 
 

@@ -43,7 +43,7 @@ class Pairs:
             accepted = [listener.accept()[0] for _ in self._to]
         self._from = {_read(sock, 1)[0]: sock for sock in accepted}
 
-    def start(self, sends: Sequence[Sequence[bytes]], num_receives: Sequence[int]) -> "Batch":
+    def start(self, sends: Sequence[Sequence[bytes]], num_receives: Sequence[int]) -> Batch:
         """Both are by member."""
         received: list[list[bytearray]] = [[] for _ in num_receives]
         jobs = [partial(self._send, peer, messages) for peer, messages in enumerate(sends) if messages]

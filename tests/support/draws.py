@@ -14,7 +14,7 @@ def commit_of(root: Path) -> str:
     """Return the checked-out commit, or "0" where there is no repository."""
     try:
         return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True, stderr=subprocess.DEVNULL)[:8]
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "0"
 
 

@@ -3,8 +3,6 @@
 Whatever the bytes, such a function returns, or raises one of its errors; and nothing that a stranger sends is let in.
 """
 
-from __future__ import annotations
-
 import json
 import select
 import socket
@@ -226,7 +224,7 @@ def names(data: bytes) -> None:
         folder.mkdir(exist_ok=True)
         try:
             (folder / name).mkdir()
-        except (OSError, ValueError):  # no name for a file
+        except OSError, ValueError:  # no name for a file
             return
         folders.list_checkpoints(folder)
         (folder / name).rmdir()

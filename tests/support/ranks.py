@@ -133,7 +133,7 @@ class Ranks:
         os.waitpid(self.pids[rank], 0)
         self.pids[rank] = 0
 
-    def __enter__(self) -> "Ranks":
+    def __enter__(self) -> Ranks:
         return self
 
     def __exit__(self, *exc: object) -> None:

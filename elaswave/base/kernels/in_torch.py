@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from elaswave.base.kernels.operands import LANES, Before, Tensors, Weighing, magic, resolution
+lazy from elaswave.base.kernels import in_triton
 
 PIECES = 8  # in which a matrix is rounded, as each needs a copy in float64
 
@@ -253,8 +254,6 @@ def _kernels(device: torch.device) -> ModuleType | SimpleNamespace:
 
 
 def _in_triton() -> ModuleType:
-    from elaswave.base.kernels import in_triton
-
     return in_triton
 
 
@@ -358,6 +357,6 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
         "AdamW": stepped,
     }
     for name, check in checks.items():
-        if not all(map(torch.equal, check(kernels), check(PLAIN))):
+        if not all(map(torch.equal, check(kernels), check(PLAIN), strict=True)):
             return f"Triton's kernel for {name} gives other results there than torch"
     return ""

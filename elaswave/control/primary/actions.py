@@ -2,13 +2,11 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, ParamSpec
+from typing import Any
 
 from elaswave.base.topology import View
 from elaswave.control.protocol.messages import Message
 from elaswave.run.events import TypedEvent
-
-P = ParamSpec("P")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +43,7 @@ class RecordEvent:
 
     __match_args__ = "kind", "fields"
 
-    def __init__(self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> None:
+    def __init__[**P](self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> None:
         self.kind: Any = kind
         self.fields: Mapping[str, Any] = fields
 

@@ -8,7 +8,7 @@ import types
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import SchemaValidator
@@ -24,8 +24,6 @@ _CONSTRAINTS: Mapping[object, Mapping[str, object]] = {
     "dataclass-args": {"extra_behavior": "forbid"},
 }
 """What to add to the nodes of pydantic's schemas, by their type. Its strict mode would refuse a list for a tuple."""
-
-T = TypeVar("T")
 
 
 def to_json(value: Any) -> Any:
@@ -48,7 +46,7 @@ def _field_names(kind: type) -> tuple[str, ...] | None:
     return tuple([field.name for field in fields(kind)]) if is_dataclass(kind) else None
 
 
-def from_json(kind: type[T], value: object) -> T:
+def from_json[T](kind: type[T], value: object) -> T:
     """Build `kind` from JSON values; converts nothing silently, and ignores nothing unknown. Errors name the field."""
     try:
         return validator_of(kind).validate_python(value)

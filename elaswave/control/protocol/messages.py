@@ -243,7 +243,7 @@ class NodeHello(Message):
     max_nodes: int = NODES_MAX
     is_brief: bool = False  # roster and view lack all that grows with the job, as most primaries have it
 
-    def brief(self) -> "NodeHello":
+    def brief(self) -> NodeHello:
         """Return this hello without the parts of its view and roster that grow with the job."""
         view = self.view and replace(self.view, members=(), departed=frozenset(), coming=())
         roster = self.roster

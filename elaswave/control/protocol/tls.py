@@ -45,7 +45,7 @@ class Tls:
         }
 
     @classmethod
-    def from_settings(cls, settings: "Elasticity") -> Self | None:
+    def from_settings(cls, settings: Elasticity) -> Self | None:
         """Return the TLS settings of `[elasticity]`; None if it names no certificate."""
         if not settings.tls_certificate:
             return None
@@ -75,7 +75,7 @@ class Tls:
             context.num_tickets = 0
         return context
 
-    def tunnel(self, *, initiator: bool) -> "Tunnel":
+    def tunnel(self, *, initiator: bool) -> Tunnel:
         return Tunnel(self._contexts[initiator], initiator=initiator, own_digest=self.digest)
 
 
@@ -146,7 +146,7 @@ class Tunnel:
         try:
             while part := self._tls.read(1 << 16):
                 parts.append(part)
-        except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+        except ssl.SSLWantReadError, ssl.SSLZeroReturnError:
             pass
         return b"".join(parts)
 

@@ -270,7 +270,7 @@ class Stream:
         """
         try:
             data = self._read()
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return []
         except OSError as error:
             raise Closed(error.strerror or str(error)) from None
@@ -305,7 +305,7 @@ class Stream:
         while outgoing:
             try:
                 sent = self.socket.send(outgoing, socket.MSG_NOSIGNAL)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except OSError as error:
                 raise Closed(error.strerror or str(error)) from None

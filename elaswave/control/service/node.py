@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from elaswave.base import processes, stacks
 from elaswave.base.background_writes import background
@@ -44,8 +43,6 @@ INDEX_MARGIN_S = 5.0
 """Seconds added to the wait for the node's index, so that the search for the primary ends first: its error says more
 than a timeout."""
 COMMANDS_MAX = 1024
-
-T = TypeVar("T")
 
 
 @dataclass(kw_only=True, eq=False, repr=False)  # a representation would tell the secret
@@ -342,7 +339,7 @@ class NodeService:
         self._commands.append(run)
         self._reactor.wake()
 
-    def _call_in_thread(self, run: Callable[[NodeCore, float], T]) -> T | None:
+    def _call_in_thread[T](self, run: Callable[[NodeCore, float], T]) -> T | None:
         """Call `run(core, now)` in the service's thread and return its result; None when the thread doesn't run."""
         answer: list[T] = []
 

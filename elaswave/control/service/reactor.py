@@ -114,7 +114,7 @@ class Reactor:
         """Send or queue a message; return False if the connection is broken or the message can't be queued."""
         try:
             stream.send_packed(self._packer.pack(message))
-        except (Closed, ProtocolError):
+        except Closed, ProtocolError:
             return False
         self._want_write(stream)
         return True

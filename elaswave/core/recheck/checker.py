@@ -104,7 +104,7 @@ class CorruptionCheckState:
         """Return whether some batch of this step must be computed twice, whatever the random schedule says."""
         return step in self.forced_steps or step in self.newcomers.values()
 
-    def forcing(self, step: int) -> "CorruptionCheckState":
+    def forcing(self, step: int) -> CorruptionCheckState:
         """Return a copy in which this step must be checked, whatever the random schedule says.
 
         Earlier forced steps are dropped.

@@ -71,7 +71,7 @@ def burn_in() -> str:
     return f"{fingerprint_of_host()} {one_round(device.CPU, 0, SIZE_AT_ENTRY):016x}"
 
 
-def are_checks_on(member: "Member", *, is_on_cpu: bool) -> bool:
+def are_checks_on(member: Member, *, is_on_cpu: bool) -> bool:
     """Return whether batches are rechecked for silent data corruption.
 
     The default of `elasticity.recheck` applies only where everything is known to be deterministic.
@@ -80,13 +80,13 @@ def are_checks_on(member: "Member", *, is_on_cpu: bool) -> bool:
     return elasticity.recheck > 0 and ("recheck" in elasticity.model_fields_set or (member.is_exact and is_on_cpu))
 
 
-def address_entries(member: "Member") -> dict[str, str]:
+def address_entries(member: Member) -> dict[str, str]:
     """Return the burn-in result to add to this worker's address; empty if it isn't compared with others."""
     is_compared = member.client.fileno() is not None and are_checks_on(member, is_on_cpu=member.device_kind == "cpu")
     return {BURN_IN: burn_in()} if is_compared else {}
 
 
-def check_entry(member: "Member", view: View) -> None:
+def check_entry(member: Member, view: View) -> None:
     """Raise Faulty if this new worker's device has corrupted data before, or its burn-in differs from the others'.
 
     The burn-in is a short test computation, whose digest each member of `view` has in its address.
@@ -121,7 +121,7 @@ def check_entry(member: "Member", view: View) -> None:
     raise Faulty("the worker's processor has computed a wrong round of the burn-in")
 
 
-def bar_device(member: "Member") -> None:
+def bar_device(member: Member) -> None:
     """Write the file that excludes this worker's faulty device from the run, for agents that start later.
 
     The file lists the job's other agents, to which it doesn't apply: CPU workers are named by host and local rank, and
@@ -141,7 +141,7 @@ def _has_bars(run_folder: Path) -> bool:
     return patient_reads.wait_out(lambda: patient_reads.exists(of_first_training(run_folder) / BARRED))
 
 
-def _bar_against(member: "Member") -> Path | None:
+def _bar_against(member: Member) -> Path | None:
     """Return the file that excludes this worker's device from the run, or None."""
     if member.run_folder is None or not _has_bars(member.run_folder):
         return None
@@ -152,7 +152,7 @@ def _bar_against(member: "Member") -> Path | None:
     return path if path.exists() else None
 
 
-def _path_of_bar(member: "Member", run_folder: Path) -> Path:
+def _path_of_bar(member: Member, run_folder: Path) -> Path:
     """Return the path of the file that would exclude this worker's device.
 
     A GPU is named by its serial number, as another agent may number GPUs differently.

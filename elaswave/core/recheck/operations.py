@@ -2,7 +2,7 @@
 
 import hashlib
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
 
@@ -36,7 +36,7 @@ class RecordingMode(TorchDispatchMode):
         return False  # nothing is compiled meanwhile, and to import the compiler would take seconds
 
     @contextmanager
-    def recording(self) -> Iterator[None]:
+    def recording(self) -> Generator[None]:
         """Record torch's operations in this block. Compiled code runs eagerly, as its operations can't be seen."""
         is_compiler_loaded = "torch._dynamo" in sys.modules
         with torch.compiler.set_stance("force_eager") if is_compiler_loaded else nullcontext(), self:

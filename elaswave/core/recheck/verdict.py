@@ -82,7 +82,7 @@ class RecomputeReport:
         """Whether this worker got the same gradients each time that it repeated the batch."""
         return len(set(self.repeated)) == 1
 
-    def agrees_with(self, other: "RecomputeReport") -> bool:
+    def agrees_with(self, other: RecomputeReport) -> bool:
         """Return whether all of this worker's digests of the batch equal the first one that `other` has repeated."""
         return {*self.earlier, *self.repeated} == {other.repeated[0]}
 

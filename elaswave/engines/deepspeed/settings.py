@@ -1,6 +1,5 @@
 """Reads a DeepSpeed config and its batch sizes, and adapts it for the stock engine and the pipeline engine."""
 
-import inspect
 import json
 import logging
 import math
@@ -12,10 +11,12 @@ from typing import Any
 
 import torch
 from torch.optim import lr_scheduler
+lazy from deepspeed.runtime import config as deepspeed_config
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.config_keys import AUTO, is_off
 from elaswave.base.encoding import read_text
+from elaswave.base.foreign_code import signature_of
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config.loading import apply_overrides, from_mapping, read_toml, settings_in
@@ -283,7 +284,7 @@ def torch_optimizer_of(block: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
 def _optimizer_overrides(block: Mapping[str, Any]) -> Overrides:
     """Translate DeepSpeed's `optimizer` block into `--optimizer.*` overrides of ElasWave's config."""
     kind, options = torch_optimizer_of(block)
-    default_rate = inspect.signature(getattr(torch.optim, kind)).parameters["lr"].default
+    default_rate = signature_of(getattr(torch.optim, kind)).parameters["lr"].default
     rate = f"--optimizer.lr={options.pop('lr', default_rate)}"
     if kind != "AdamW":
         overrides = [f"--optimizer.options.{name}={json.dumps(value)}" for name, value in options.items()]
@@ -339,8 +340,6 @@ BLOCKS: Mapping[str, Callable[[Any], Overrides]] = {
 def validate(settings: Mapping[str, Any], batch: Batch, sizes: Iterable[int]) -> None:
     """Let DeepSpeed check a config, for every number of ranks that a job may have."""
     import_deepspeed()
-    from deepspeed.runtime import config as deepspeed_config
-
     DEEPSPEED_CONFIG.check()
     real_dist = deepspeed_config.dist
     logger = logging.getLogger("DeepSpeed")

@@ -1,6 +1,6 @@
 """The replicated engine: every worker has the whole state and can compute any batch, so a failure loses no state."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -127,7 +127,7 @@ class ReplicatedEngine(LoopEngine):
         load_state(self.loop, stored)
 
     @contextmanager
-    def whole_state(self) -> Iterator[None]:
+    def whole_state(self) -> Generator[None]:
         """Gather the partitioned optimizer state on the first worker, for the duration of this context."""
         with ExitStack() as stack:
             for holders in self._holders:

@@ -5,7 +5,7 @@ weights go to the other workers. So no state is sent unless workers change, and 
 holder is lost. The script uses its own optimizer: parameters that others step have no gradient while it steps.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -56,7 +56,7 @@ def _to_device_of(parameter: nn.Parameter, state: Mapping[str, Any]) -> dict[str
 class OptimizerStateHolders:
     """Keeps the optimizer state of each parameter on `copies` + 1 workers, which are called its holders."""
 
-    def __init__(self, workers: "ActiveWorkers", optimizer: torch.optim.Optimizer, copies: int) -> None:
+    def __init__(self, workers: ActiveWorkers, optimizer: torch.optim.Optimizer, copies: int) -> None:
         """Add step hooks, so that only `copies` + 1 workers hold and update each parameter's optimizer state."""
         self._workers = workers
         self._optimizer = optimizer
@@ -235,7 +235,7 @@ class OptimizerStateHolders:
                 self._optimizer.state[parameter] = _to_device_of(parameter, state)
 
     @contextmanager
-    def whole_state_on_first(self) -> Iterator[None]:
+    def whole_state_on_first(self) -> Generator[None]:
         """Gather all parameters' optimizer state on the first worker, and free it after this context. Collective."""
         worker_ids = self._workers.ids
         borrows_states = self._workers.is_first

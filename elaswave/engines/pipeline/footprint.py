@@ -6,7 +6,7 @@ Built-in models have formulas, so that planning for them doesn't import torch. O
 import re
 import resource
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -20,6 +20,14 @@ from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, Lay
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.status import this_worker
+lazy from elaswave.engines.pipeline.build import optimizer_maker
+lazy from elaswave.engines.pipeline.execution.layers import Layers
+lazy from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
+lazy from elaswave.engines.pipeline.execution.tracing import traced_layers, unused_experts
+lazy from elaswave.engines.pipeline.models.build import build_model
+lazy from elaswave.engines.pipeline.models.huggingface import from_path
+lazy from elaswave.state.zero.schema import discover_unfused
+lazy from elaswave.state.zero.wholes import discover_whole
 
 ADAMW_STATE_BYTES = 12  # the master weight and two moments
 BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in units of its width
@@ -44,8 +52,6 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
     profile = shape_of(config.model)
     experts_per_token, unused = 0, Counter[int]()
     if profile is None:
-        from elaswave.engines.pipeline.execution.tracing import traced_layers, unused_experts
-
         _, model = without_weights()
         profile = model.profile()
         layers = traced_layers(config, [model.skeleton(number) for number in range(model.num_layers)])
@@ -67,8 +73,6 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
     def footprint_for(degrees: Degrees) -> Footprint:
         if degrees.group_size == 1:
             return whole
-        from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
-
         built, model = without_weights()
         parts = []
         for number, layer in enumerate(layers):
@@ -85,10 +89,6 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
 
 def _without_weights(config: Config) -> tuple[object, Any]:
     """Return a config's model and its `Layers`; no weights are made or downloaded."""
-    from elaswave.engines.pipeline.execution.layers import Layers
-    from elaswave.engines.pipeline.models.build import build_model
-    from elaswave.engines.pipeline.models.huggingface import from_path
-
     seed = config.training.seed
     is_pretrained = config.model.name == "transformers" and not config.model.adapter_rank
     built = from_path(config.model, has_weights=False) if is_pretrained else build_model(config.model, seed)
@@ -125,7 +125,7 @@ def check_size(config: Config, *, is_on_cpu: bool) -> None:
 
 
 @contextmanager
-def refusing_lack_of_memory(config: Config) -> Iterator[None]:
+def refusing_lack_of_memory(config: Config) -> Generator[None]:
     """Raise ConfigError if memory runs out in a job's first steps, as `check_size` knows only low bounds."""
     try:
         yield
@@ -162,10 +162,6 @@ def _optimizer_sizes(config: Config) -> tuple[int, int]:
         return ADAMW_STATE_BYTES, 1
     if config.optimizer.name == "muon":  # its momentum takes the place of AdamW's, and travels with the new weights
         return ADAMW_STATE_BYTES, 2
-    from elaswave.engines.pipeline.build import optimizer_maker
-    from elaswave.state.zero.schema import discover_unfused
-    from elaswave.state.zero.wholes import discover_whole
-
     make = optimizer_maker(config.optimizer)
     with suppress(NotElastic):
         return discover_unfused(make, [{}])[1].element_bytes, 1

@@ -38,6 +38,8 @@ from elaswave.state.zero.schema import (
     options_of,
     tiny_optimizer,
 )
+lazy from elaswave.state.zero.combined import combined
+lazy from elaswave.state.zero.wholes import groups_with_read_attributes, rule_by_group
 
 COMPARED_STEPS = (1, 2, 3, 5, 10, 20, 50)
 """Steps whose options are compared between members; in a short run also the last one."""
@@ -88,8 +90,6 @@ class OptimizerHandle:
             its_schedule = _schedule_given(optimizer, its_schedule)
             self._of_script.append((watched, self._rule(maker_of(optimizer), its_groups, its_schedule, len(given) > 1)))
         if len(given) > 1:
-            from elaswave.state.zero.combined import combined
-
             self.rule = combined([rule for _, rule in self._of_script], table.parameters)
         elif given:
             ((_, self.rule),) = self._of_script
@@ -123,8 +123,6 @@ class OptimizerHandle:
         if elementwise is not make and member.starts_as_main:  # a fused optimizer was replaced
             log.info("the optimizer runs with fused=False, as fused kernels round by an element's place in its shard")
         if state_schema is None or is_one_of_several or groups.attributes:
-            from elaswave.state.zero.wholes import groups_with_read_attributes, rule_by_group
-
             parameters = self.model.stage.layers.parameter_table.parameters
             if state_schema is None or is_one_of_several or groups_with_read_attributes(make, groups, parameters):
                 return rule_by_group(make, groups, parameters, options_for)

@@ -172,7 +172,7 @@ class WholeSteps:
         assert verdict is not None
         return Finding(verdict=verdict, subject=Subject.WEIGHTS, step=update.version, parameter=disputed.split("\n")[0])
 
-    def _run(self, optimizer: ShardedOptimizer, update: Update, distance: int | None) -> "UpdateBuilder":
+    def _run(self, optimizer: ShardedOptimizer, update: Update, distance: int | None) -> UpdateBuilder:
         """Step all whole weights; in a check, each on the member `distance` places after its stepper."""
         member = self._member
         world = member.world()
@@ -298,7 +298,7 @@ class UpdateBuilder:
         receives = {rank: scratch(sum(of_rank), device=self._device) for rank, of_rank in sizes.items()}
         self._backend.shift([(rank, torch.cat(of_rank)) for rank, of_rank in rows.items()], [*receives.items()])
         return {
-            rank: map(torch.unbind, map(torch.Tensor.view, message.split(sizes[rank]), shapes[rank]))
+            rank: map(torch.unbind, map(torch.Tensor.view, message.split(sizes[rank]), shapes[rank], strict=True))
             for rank, message in receives.items()
         }
 

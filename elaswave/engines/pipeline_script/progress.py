@@ -29,7 +29,7 @@ class Progress(NamedTuple):
     collects: bool = False
     was_main: bool = False
 
-    def limited_to(self, step: int) -> "Progress":
+    def limited_to(self, step: int) -> Progress:
         """Return this progress without the steps after `step`, which a recovery may have rolled back."""
         return self._replace(
             done=min(self.done, step), done_as_main=min(self.done_as_main, step), met=min(self.met, step)

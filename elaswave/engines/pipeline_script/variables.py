@@ -1,7 +1,7 @@
 """Snapshots of a script's variables: a worker goes back to them, and new workers and checkpoints get them."""
 
 import random
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from enum import IntEnum
 from types import GeneratorType, SimpleNamespace
@@ -130,7 +130,7 @@ class Variables:
         return lacking, [*before.too_large(), *before.changed_library_objects(), *before.moved_iterators().values()]
 
     @contextmanager
-    def _as_at(self, point: Point) -> Iterator[None]:
+    def _as_at(self, point: Point) -> Generator[None]:
         """Give the variables the values of a snapshot within this context."""
         present = self._snapshot()
         self.go_back(point)

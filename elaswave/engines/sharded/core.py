@@ -3,7 +3,7 @@
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from elaswave.base.device import CPU
 from elaswave.core.member import Member
@@ -110,10 +110,7 @@ class ShardedCore(LoopEngine):
         """Make the script's current tensors the snapshot of the last step. Collective; raises PeerLost."""
 
 
-Layer = TypeVar("Layer", bound=ShardedCore)
-
-
-class EngineComponent(Generic[Layer]):
+class EngineComponent[Layer: ShardedCore]:
     """A component with shortcuts to the layer of the engine that it is built on, to the loop and to the `Member`."""
 
     def __init__(self, engine: Layer) -> None:

@@ -13,7 +13,7 @@ failure, the way leads through `interruption` to `recovery`.
 import gc
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -52,8 +52,6 @@ from elaswave.script.loop.engine_hooks import SideReport
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.steps.step_state import StepState
 from elaswave.state.numerics.digests import Digests
-
-Result = TypeVar("Result")
 
 
 class ShardedEngine(ShardedTraining):
@@ -413,7 +411,7 @@ class ShardedEngine(ShardedTraining):
         digests.note("", self.shards.snapshots.newest.weights_digest)
         return digests
 
-    def compute_together(self, work: Callable[[], Result]) -> Result:
+    def compute_together[Result](self, work: Callable[[], Result]) -> Result:
         """Run `work`, which gathers weights from all workers, and return its result; see `UnshardedTensors.gather`."""
         return self.unsharded_tensors.gather(work)
 

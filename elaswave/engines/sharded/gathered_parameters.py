@@ -3,7 +3,7 @@
 Scripts hold references to these parameters, so they remain the same objects.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
@@ -51,7 +51,7 @@ def is_gathered(parameter: Any) -> bool:
 
 
 @contextmanager
-def as_shards() -> Iterator[None]:
+def as_shards() -> Generator[None]:
     """Let the parameters that the script has gathered act as sharded ones again in this context.
 
     The engine needs that for its own work, such as a recovery.
@@ -67,7 +67,7 @@ def as_shards() -> Iterator[None]:
 
 
 @contextmanager
-def gathered(engine: ShardedTraining, parameters: Sequence[Any], *, main_modifies: bool) -> Iterator[None]:
+def gathered(engine: ShardedTraining, parameters: Sequence[Any], *, main_modifies: bool) -> Generator[None]:
     """Let sharded parameters act as unsharded ones in this context, which all workers enter together.
 
     Blocks whose parameters are all among these then need no other worker.

@@ -52,7 +52,7 @@ class Grid:
     batches: int = 1
 
     @classmethod
-    def of_one_group(cls, tensor: int, context: int, experts: int) -> "Grid":
+    def of_one_group(cls, tensor: int, context: int, experts: int) -> Grid:
         """Return the grid of a single model-parallel group with these degrees of parallelism."""
         mp_size = math.lcm(tensor * context, experts)
         return cls(1, 1, mp_size, context, experts, mp_size // (tensor * context))
@@ -90,7 +90,7 @@ class Grid:
         smallest_degree = min(self.degrees) if self.experts > 1 else self.tensor
         return math.ceil(num_batches / self.batches) * self.mp_size // smallest_degree
 
-    def divided_by(self, mp_size: int) -> "Grid":
+    def divided_by(self, mp_size: int) -> Grid:
         """Return the grid of the same workers for a tensor that model parallelism splits among `mp_size` ranks."""
         return Grid(self.replicas, self.replica_size // mp_size, mp_size)
 

@@ -115,7 +115,7 @@ class UnregisteredTensors:
     Most are left over in variables, and never used again. So they are not refused, but watched.
     """
 
-    def __init__(self, registered: "RegisteredObjects", is_in_step: Callable[[], bool]) -> None:
+    def __init__(self, registered: RegisteredObjects, is_in_step: Callable[[], bool]) -> None:
         self._registered = registered
         self._is_in_step = is_in_step
         self._notices = Notices(log)

@@ -6,7 +6,7 @@ equals its master, rounded: it needs no snapshot.
 """
 
 import math
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 from weakref import WeakValueDictionary
@@ -31,7 +31,7 @@ BUCKETS = 64  # of a model, so that the buffers of one take little memory beside
 BUCKET_MIN = 1 << 14  # elements
 BUCKET_MAX = 1 << 27
 
-_by_weight: "WeakValueDictionary[int, Master]" = WeakValueDictionary()
+_by_weight: WeakValueDictionary[int, Master] = WeakValueDictionary()
 
 
 class Master:
@@ -220,7 +220,7 @@ def optimized(parameter: Any) -> Any:
 
 
 @contextmanager
-def showing_masters(models: Iterable[nn.Module], *, are_written: bool = False) -> Iterator[None]:
+def showing_masters(models: Iterable[nn.Module], *, are_written: bool = False) -> Generator[None]:
     """Let models have their masters as parameters in this context, as if FSDP2 had sharded them.
 
     With `are_written`, the masters are copied into the unsharded weights at its end.

@@ -4,7 +4,7 @@ A state is taken after every step, and must be this worker's own shards: a hook 
 """
 
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -67,7 +67,7 @@ class ModuleStates:
         return state
 
     @contextmanager
-    def loading(self, module: nn.Module, state: Any) -> Iterator[None]:
+    def loading(self, module: nn.Module, state: Any) -> Generator[None]:
         """Let a module load a state in this context, into its masters if it has any.
 
         Hooks that were hidden when the state was taken are hidden again.
@@ -77,7 +77,7 @@ class ModuleStates:
             yield
 
     @contextmanager
-    def hooks_hidden(self, *modules: nn.Module) -> Iterator[None]:
+    def hooks_hidden(self, *modules: nn.Module) -> Generator[None]:
         """Remove in this context the `state_dict()` and loading hooks that `probe` has found in these modules."""
         submodules = {submodule for module in modules for submodule in self._modules_with_hidden_hooks.get(module, ())}
         originals = [

@@ -35,7 +35,7 @@ NOT_SAVED = (
 
 
 class _TensorVersion(NamedTuple):
-    tensor: "weakref.ref[torch.Tensor]"
+    tensor: weakref.ref[torch.Tensor]
     version: int
 
 

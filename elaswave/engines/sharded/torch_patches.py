@@ -4,7 +4,7 @@ Scripts import public functions before they join a job, so the private ones that
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
@@ -155,7 +155,7 @@ def patch_to_local(callback: Callable[[torch.Tensor], None]) -> None:
 
 
 @contextmanager
-def detaching_locally() -> Iterator[None]:
+def detaching_locally() -> Generator[None]:
     """Detach sharded tensors by their local shards in this context, for `state_dict()`.
 
     On a new mesh, torch would first work out anew how to detach a tensor of each shape.
@@ -183,7 +183,7 @@ def patch_distribute_tensor() -> None:
 _torch_total_norm = _wrapped_function_cell(clip_grad._get_total_norm).cell_contents
 
 
-def replace_reductions(reductions: "UnshardedTensors") -> None:
+def replace_reductions(reductions: UnshardedTensors) -> None:
     """Let `reductions` compute norms, sums and means of sharded tensors: torch's depend on who has which shard."""
     _wrapped_function_cell(clip_grad._get_total_norm).cell_contents = partial(_total_norm, reductions)
     _register_handler(aten.linalg_vector_norm.default, partial(_norm, reductions))
@@ -193,7 +193,7 @@ def replace_reductions(reductions: "UnshardedTensors") -> None:
 
 
 def _total_norm(
-    reductions: "UnshardedTensors",
+    reductions: UnshardedTensors,
     tensors: Any,
     norm_type: float = 2.0,
     error_if_nonfinite: bool = False,
@@ -211,7 +211,7 @@ def _total_norm(
 
 
 def _norm(
-    reductions: "UnshardedTensors",
+    reductions: UnshardedTensors,
     tensor: DTensor,
     order: float = 2,
     dim: Any = None,
@@ -225,7 +225,7 @@ def _norm(
     return norms if norms is NotImplemented else norms[0]
 
 
-def _norms(reductions: "UnshardedTensors", tensors: Sequence[DTensor], order: float = 2, dtype: Any = None) -> Any:
+def _norms(reductions: UnshardedTensors, tensors: Sequence[DTensor], order: float = 2, dtype: Any = None) -> Any:
     """Compute `_foreach_norm` of sharded tensors; return NotImplemented to leave other cases to torch."""
     if order <= 0 or not all(map(reductions.is_sharded, tensors)):
         return NotImplemented
@@ -233,7 +233,7 @@ def _norms(reductions: "UnshardedTensors", tensors: Sequence[DTensor], order: fl
     return [_replicated(norm, tensor, dtype) for norm, tensor in zip(norms, tensors, strict=True)]
 
 
-def _sum(reductions: "UnshardedTensors", tensor: DTensor, dtype: Any = None, *, averages: bool = False) -> Any:
+def _sum(reductions: UnshardedTensors, tensor: DTensor, dtype: Any = None, *, averages: bool = False) -> Any:
     """Compute the sum of a sharded tensor, or its mean if it `averages`; NotImplemented leaves others to torch."""
     if not reductions.is_sharded(tensor):
         return NotImplemented
@@ -256,7 +256,7 @@ _load = state_dict_loader._load_state_dict
 _async_save = _wrapped_function_cell(state_dict_saver.async_save).cell_contents
 
 
-def replace_gathers(gathers: "UnshardedTensors") -> None:
+def replace_gathers(gathers: UnshardedTensors) -> None:
     """Let `gathers` run `full_tensor`, an unsharded `get_state_dict`, and the saving of distributed checkpoints.
 
     Before there are others, every worker loads a checkpoint by itself.

@@ -16,7 +16,6 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -32,7 +31,6 @@ from elaswave.script.assigned import assigned
 from elaswave.state.numerics.digests import flat
 from elaswave.state.placeholders import is_sharded
 
-Result = TypeVar("Result")
 HALF_BITS = 26  # of a float64's mantissa; so many halves of one exponent add up without rounding
 
 
@@ -134,7 +132,7 @@ class UnshardedTensors:
         ]
         return [local.detach() if local.requires_grad else local for local in filter(torch.Tensor.numel, local_tensors)]
 
-    def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result:
+    def gather[Result](self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result:
         """Run `work`, which gathers unsharded tensors; outside of steps, repeat it after a failure.
 
         `only_first_gets`: only the first worker receives the tensors.
@@ -151,7 +149,7 @@ class UnshardedTensors:
         self.receivers |= receivers
         return result
 
-    def write_checkpoint(self, write: Callable[[], Result]) -> Result | None:
+    def write_checkpoint[Result](self, write: Callable[[], Result]) -> Result | None:
         """Run `write` on all workers, and return its result.
 
         Return None if a worker fails within a step: the script writes again when that step is offered again.
@@ -183,7 +181,7 @@ class UnshardedTensors:
             raise NotElastic("a sharded model", "dcp.save", reason, "save in the first step, or after the loop")
         return self._run_with_retries(attempt)
 
-    def _run_with_retries(self, work: Callable[[], Result]) -> Result:
+    def _run_with_retries[Result](self, work: Callable[[], Result]) -> Result:
         """Run `work` together with the others; outside of steps, repeat it until no worker fails in it."""
         engine = self._engine
         # Just run it if an outer call or a loop over batches handles failures, or if no other worker answers.

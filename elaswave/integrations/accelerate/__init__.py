@@ -14,11 +14,11 @@ import copy
 import os
 import shutil
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import accelerate
 import torch
@@ -48,9 +48,7 @@ from elaswave.job import Job
 from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.script.assigned import assigned
 from elaswave.state.checkpoint import remote
-
-if TYPE_CHECKING:
-    from elaswave.integrations.accelerate.sharded import ShardedModels
+lazy from elaswave.integrations.accelerate.sharded import ShardedModels, take_plugins
 
 __all__ = ["Accelerator"]
 
@@ -351,7 +349,7 @@ class Accelerator(accelerate.Accelerator):
         self.__trigger.write(flag)
 
     @contextmanager
-    def join_uneven_inputs(self, joinables: Any, even_batches: bool | None = None) -> Iterator[None]:
+    def join_uneven_inputs(self, joinables: Any, even_batches: bool | None = None) -> Generator[None]:
         """Do nothing, as no model is wrapped in DDP, and the job shares out an epoch's uneven last round."""
         yield
 
@@ -403,7 +401,7 @@ class Accelerator(accelerate.Accelerator):
         )
 
     @contextmanager
-    def __adding_to(self, final: Path) -> Iterator[Path]:
+    def __adding_to(self, final: Path) -> Generator[Path]:
         """Yield the folder for the hooks of a rank other than the main one, whose files go into the checkpoint."""
         barriers_before = launched.world.barriers.count
         with checkpoints.scratch_folder(final) as folder:
@@ -561,15 +559,13 @@ def _link_entries(source: Path, target: Path) -> None:
                 remote.copy(file, copy)
 
 
-def _take_sharded_models(arguments: dict[str, Any]) -> "ShardedModels | None":
+def _take_sharded_models(arguments: dict[str, Any]) -> ShardedModels | None:
     """Take the sharding plugins out of an `Accelerator`'s arguments, and return their `ShardedModels`, if any.
 
     FSDP2 is imported only for a script that asks for it.
     """
     if not (any(arguments.get(name) for name in PLUGINS) or asks_for_sharding(take_variables())):
         return None
-    from elaswave.integrations.accelerate.sharded import take_plugins
-
     return take_plugins(arguments)
 
 

@@ -8,7 +8,7 @@ import json
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -60,7 +60,7 @@ def final_folder(project: ProjectConfiguration, output_dir: str | None) -> Path:
 @contextmanager
 def writing(
     project: ProjectConfiguration, final: Path, *, has_hooks: bool = False, is_repeated: bool = False
-) -> Iterator[Path]:
+) -> Generator[Path]:
     """Yield a staging folder for Accelerate to write to, and then publish it as the checkpoint `final`.
 
     Checkpoints beyond `total_limit` are deleted only after that; Accelerate would delete them before it writes.
@@ -85,7 +85,7 @@ def writing(
 
 
 @contextmanager
-def scratch_folder(final: Path) -> Iterator[Path]:
+def scratch_folder(final: Path) -> Generator[Path]:
     """Yield an empty folder with the name of the checkpoint `final`, and delete it afterwards."""
     with tempfile.TemporaryDirectory(prefix=".hooks-", dir=current_run_folder(), ignore_cleanup_errors=True) as parent:
         folder = Path(parent, final.resolve().name)

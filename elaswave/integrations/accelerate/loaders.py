@@ -5,7 +5,7 @@ loader for this rank.
 """
 
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any
@@ -75,7 +75,7 @@ class RankLoaders:
         is_dispatched = isinstance(self.of_rank(0), stock.DataLoaderDispatcher)
         return (DataLoaderDispatcher if is_dispatched else DataLoaderShard)(self)
 
-    def skipping(self, batches: int, skip: Callable[[Any, int], Any]) -> "RankLoaders":
+    def skipping(self, batches: int, skip: Callable[[Any, int], Any]) -> RankLoaders:
         """Return these loaders without their first batches; `skip` is Accelerate's `skip_first_batches`."""
         skipping = RankLoaders(self.loops.skipping(batches), lambda rank: skip(self.of_rank(rank), batches))
         skipping._settings += self._settings
@@ -161,7 +161,7 @@ def _stateful(loader: Any) -> Any:
 
 
 @contextmanager
-def _as_active_loader(loader: ElasticIteration) -> Iterator[None]:
+def _as_active_loader(loader: ElasticIteration) -> Generator[None]:
     """Register a loader with `gradient_state` in this context; scripts ask there whether a batch is the last."""
     state = GradientState()
     state._add_dataloader(loader)

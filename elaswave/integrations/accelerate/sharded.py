@@ -69,7 +69,7 @@ WRAPPINGS = {
 }
 
 
-def take_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
+def take_plugins(arguments: dict[str, Any]) -> ShardedModels | None:
     """Remove the sharding plugins from an `Accelerator`'s arguments, and return their `ShardedModels`, if any.
 
     Accelerate would otherwise shard by itself.
@@ -80,7 +80,7 @@ def take_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     return models
 
 
-def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
+def _read_plugins(arguments: dict[str, Any]) -> ShardedModels | None:
     """Pop the plugins from an `Accelerator`'s arguments, and return the `ShardedModels` that they ask for, or None.
 
     The variables of `accelerate launch` count, too. DeepSpeed takes precedence over FSDP.

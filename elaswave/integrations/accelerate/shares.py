@@ -117,7 +117,7 @@ class DispatchedShare:
             return batches
         return world.collectives.broadcast("a stream's round", plain, 0)
 
-    def _dispatcher_of(self, queue: "RoundQueue") -> Any:
+    def _dispatcher_of(self, queue: RoundQueue) -> Any:
         """Return Accelerate's dispatcher over the queue, set up to cut out this rank's rows without collectives."""
 
         def own_rows(batch: Any, rows: slice, **_: Any) -> Any:

@@ -7,7 +7,7 @@ see a single group, so the converters of all its models work as they are.
 The `torch` dispatcher gathers all tokens of a group on each of its workers, so it sends more than DeepEP does.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -75,7 +75,7 @@ class ExpertParallelism:
             head.set_reshard_after_forward(False)
 
     @contextmanager
-    def as_one_group(self, *, is_saved: bool) -> Iterator[None]:
+    def as_one_group(self, *, is_saved: bool) -> Generator[None]:
         """Make the model save and load its experts as if there were a single group, in this context.
 
         Its `state_dict` then has all experts that a worker computes, and so has a loaded one.

@@ -28,7 +28,7 @@ from elaswave.run.run_folder import current_run_folder
 from elaswave.state.numerics.threads import pin_threads
 
 
-def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, config: Config | None = None) -> "Job":
+def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, config: Config | None = None) -> Job:
     """Join a job that trains a stock DeepSpeed engine. Call it on every worker.
 
     `job.engine` stays valid when the real engine is rebuilt after a failure. `job.attempts()` works as for pipelines.
@@ -105,7 +105,7 @@ class Job(Handle):
         """The batch sizes of a step."""
         return self._training.batch
 
-    def attempts(self) -> Iterator["Attempt"]:
+    def attempts(self) -> Iterator[Attempt]:
         """Iterate over the steps. A step that a failure interrupts is yielded again.
 
         Call it on every worker. A standby waits in here until it is needed. A worker that leaves early, or is never

@@ -16,7 +16,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -37,7 +37,7 @@ REMEDY = "give the Python script that its workers run"
 
 
 @contextlib.contextmanager
-def trial_of_command(trial: Trial, workers: int | None) -> Iterator[tuple[Trial, Row]]:
+def trial_of_command(trial: Trial, workers: int | None) -> Generator[tuple[Trial, Row]]:
     """Yield the trial of the command's script, with the folder, variables and files that the command gives it.
 
     The command is a toolkit's CLI or a shell script. It is run until it calls torchrun, to find the training script

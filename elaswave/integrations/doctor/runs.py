@@ -10,7 +10,7 @@ import json
 import os
 import re
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -63,7 +63,7 @@ class Trial(WatchedJob):
     earlier_sandboxes: Sequence[Mapping[str, str]] = ()  # each run begins with the files of these
 
     @contextlib.contextmanager
-    def with_server(self) -> Iterator["Trial"]:
+    def with_server(self) -> Generator[Trial]:
         """Yield a copy of the trial whose agents and workers are forks of one process that has done the imports.
 
         That saves each run the time to import. Where forks are not possible, the trial itself is yielded.
@@ -85,7 +85,7 @@ class Trial(WatchedJob):
                 end_processes_with(f"{TRIAL_VARIABLE}={self.folder}")
 
     @contextlib.contextmanager
-    def sandbox(self, folder: Path) -> Iterator[dict[str, str]]:
+    def sandbox(self, folder: Path) -> Generator[dict[str, str]]:
         """Create a run's folder, and yield the variables of a write sandbox, which keeps the user's files untouched.
 
         The folder itself is really written. The sandbox begins with the files of `earlier_sandboxes`.

@@ -7,7 +7,7 @@ ZeRO. A Trainer's `args.parallel_mode` is `DISTRIBUTED`. Each node has one local
 shares the job if that has not trained yet. Otherwise it ends that training, and begins the next.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial, wraps
 from types import SimpleNamespace
@@ -70,7 +70,7 @@ def install(world: World, group: DefaultGroup, local_ranks: LocalRanks, evaluati
         return (backend, DistributedType.NO) if chosen[1] is DistributedType.MULTI_CPU else chosen
 
     @contextmanager
-    def split_between_processes(self: Any, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
+    def split_between_processes(self: Any, inputs: Any, apply_padding: bool = False) -> Generator[Any]:
         """Yield this rank's part of the inputs; all of them while a rank has no worker."""
         if (rank := rank_for_part(world, evaluations, "split_between_processes")) is not None:
             self = SimpleNamespace(num_processes=world.size, process_index=rank, device=self.device)

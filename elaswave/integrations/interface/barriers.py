@@ -7,7 +7,7 @@ In a training dataset or collator, `main_process_first` is a lock: each process 
 process.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 
 from elaswave.integrations.interface import exchange, model_parallel
@@ -40,7 +40,7 @@ class Barriers:
         self._is_in_turn = False
 
     @contextmanager
-    def skipped(self) -> Iterator[None]:
+    def skipped(self) -> Generator[None]:
         """Make barriers no-ops in this context, as in hooks that one worker calls alone to take or load a state."""
         with assigned(self, _are_skipped=True):
             yield
@@ -116,7 +116,7 @@ class Barriers:
         return self._meets_real_ranks()
 
     @contextmanager
-    def going_first(self, is_first: bool, patience_s: float) -> Iterator[None]:
+    def going_first(self, is_first: bool, patience_s: float) -> Generator[None]:
         """Implement `main_process_first`: ranks with `is_first` run this context before the others begin it.
 
         A nested context adds no barrier. After a training, the others wait for up to `patience_s`.

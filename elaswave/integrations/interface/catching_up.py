@@ -4,7 +4,7 @@ A new worker can't repeat alone what all workers have computed together, such as
 such results, and the new worker reads them.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
@@ -100,7 +100,7 @@ def capture_before_loop(job: Job) -> Callable[[], None]:
 
 
 @contextmanager
-def unrecorded(job: Job) -> Iterator[None]:
+def unrecorded(job: Job) -> Generator[None]:
     """Keep what runs in this context out of the replay journal, and out of the count of evaluations.
 
     This is for an evaluation that a new worker or a repeated step leaves out, or does in another way.

@@ -6,7 +6,7 @@ gradients of some rounds.
 
 import copy
 import math
-from collections.abc import Iterator, Sized
+from collections.abc import Generator, Iterator, Sized
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -35,7 +35,7 @@ def refuse_split_by_node(loader: Any) -> None:
 
 
 @contextmanager
-def keeping_order(loader: Any) -> Iterator[None]:
+def keeping_order(loader: Any) -> Generator[None]:
     """Undo Accelerate's seeding of a loader's sampler in this context, as the job seeds the sampler itself."""
     sampler: Any = get_sampler(loader)
     has_no_generator = getattr(sampler, "generator", ...) is None

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from elaswave.base.foreign_code import signature_of
 from elaswave.base.patches import Patch
 from elaswave.base.unpickling import RestrictedUnpickler
 from elaswave.communicator.process_group import ElasticProcessGroup
@@ -192,7 +193,7 @@ class DefaultGroup:
 
     def _without_pickle(self, plain: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap an object collective, so that it calls the `RankGroup` method of that name, which doesn't pickle."""
-        group_index = [*inspect.signature(plain).parameters].index("group")
+        group_index = [*signature_of(plain).parameters].index("group")
 
         @torch._disable_dynamo
         @wraps(plain)

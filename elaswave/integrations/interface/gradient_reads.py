@@ -11,7 +11,7 @@ unsharded model, `on_train_batch_start` lacks only the last step's gradients. Wi
 
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
@@ -31,7 +31,7 @@ GRADIENT_READS = Patch(
 
 
 @contextmanager
-def watching_gradient_reads(on_read: Callable[[torch.Tensor | None], None]) -> Iterator[None]:
+def watching_gradient_reads(on_read: Callable[[torch.Tensor | None], None]) -> Generator[None]:
     """Call `on_read` with each `.grad` of a trainable parameter that this thread reads in this context.
 
     Reads in a backward pass, by the compiler or by `Module.to` don't count. Of nested contexts, only the outermost

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -144,7 +144,7 @@ def is_launcher_hidden() -> bool:
 
 
 @contextmanager
-def launcher_variables_restored() -> Iterator[None]:
+def launcher_variables_restored() -> Generator[None]:
     """Restore the launcher's environment in this context."""
     is_shown = is_launcher_hidden() or arrival.is_size_declared
     script_variables = {name: os.environ.pop(name) for name in VISIBLE_VARIABLES if is_shown and name in os.environ}
@@ -298,7 +298,7 @@ _preparation_numbers = itertools.count(1)
 
 
 @contextmanager
-def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterator[bool]:
+def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Generator[bool]:
     """Let one process do the block, and the others wait until it is done; then they enter it, too.
 
     Every worker must call this equally often. Yields whether the work is still to be done, such as a download; with
@@ -336,7 +336,7 @@ _loading = threading.local()
 
 
 @contextmanager
-def _one_loader_at_a_time(*, everywhere: bool) -> Iterator[None]:
+def _one_loader_at_a_time(*, everywhere: bool) -> Generator[None]:
     """Let the processes that load data run a block one after the other, each as the main worker.
 
     They enter it different numbers of times, and any of them may be the first to need what the block prepares.
@@ -405,7 +405,7 @@ def stored_value(name: str, value: Any, *, may_store: bool) -> Any:
 
 
 @contextmanager
-def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[None]:
+def main_process_first(_: Any, local: bool = True, desc: str = "") -> Generator[None]:
     """Let one process run the block before the others.
 
     This replaces `PartialState.main_process_first` and `TrainingArguments.main_process_first`.

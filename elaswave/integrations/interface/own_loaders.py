@@ -11,7 +11,7 @@ Each rank has its own loader:
 """
 
 import copy
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -59,7 +59,7 @@ class LoaderHook:
         return call()
 
     @contextmanager
-    def drawing_again(self) -> Iterator[None]:
+    def drawing_again(self) -> Generator[None]:
         """Give the global random generators the states of the framework's call in this context."""
         with restoring(GLOBAL_GENERATORS):
             self._random_states.restore()
@@ -101,7 +101,7 @@ def unread_copy(loader: Any) -> Any:
 def _shallow_copy(thing: Any) -> Any:
     try:
         return copy.copy(thing)
-    except (TypeError, RecursionError):  # a generator, or a wrapper that passes all attributes on
+    except TypeError, RecursionError:  # a generator, or a wrapper that passes all attributes on
         return thing
 
 
@@ -172,6 +172,6 @@ def _may_be_overwritten() -> bool:
 
 
 @contextmanager
-def _alone_as_rank(rank: int, group_size: int) -> Iterator[None]:
+def _alone_as_rank(rank: int, group_size: int) -> Generator[None]:
     with role.working_alone(), loading_as_rank(rank, group_size):
         yield

@@ -192,7 +192,7 @@ class RankGroup(_AnyGroup):
     rank = getRank = claim_rank
     size = getSize
 
-    def new_group(self, ranks: list[int], timeout: timedelta | None = None, **_: Any) -> "RankGroup | None":
+    def new_group(self, ranks: list[int], timeout: timedelta | None = None, **_: Any) -> RankGroup | None:
         """Return a group of these ranks, or None if this one isn't among them. torch calls this on every rank."""
         self._check_has_ranks("new_group")
         adopt_timeout(timeout)

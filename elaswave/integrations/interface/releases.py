@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator
 from functools import cache
 from inspect import Parameter
 
+from elaswave.base.foreign_code import signature_of
 from elaswave.base.log import log
 from elaswave.base.patches import Patch, in_use
 from elaswave.base.releases import all_tested, installed
@@ -54,8 +55,8 @@ def _incompatibilities(kind: type, own_methods: Collection[str]) -> Iterator[str
         if replaced is None:
             yield f"has no {kind.__name__}.{name}"
             continue
-        passed = inspect.signature(replaced).parameters
-        parameters = inspect.signature(method).parameters.values()
+        passed = signature_of(replaced).parameters
+        parameters = signature_of(method).parameters.values()
         needed = [parameter for parameter in parameters if parameter.default is Parameter.empty]
         by_name = {parameter.name for parameter in needed if parameter.kind is Parameter.KEYWORD_ONLY}
         by_position = [parameter for parameter in needed if parameter.kind is Parameter.POSITIONAL_OR_KEYWORD]

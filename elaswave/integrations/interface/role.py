@@ -5,7 +5,7 @@
 
 import os
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
 from elaswave.base.log import Notices, log
@@ -143,7 +143,7 @@ class Role:
         main_tasks.end_tasks()
 
     @contextmanager
-    def working_alone(self, *, as_main: bool = False) -> Iterator[None]:
+    def working_alone(self, *, as_main: bool = False) -> Generator[None]:
         """Let this worker act without the others in this context: it counts no barriers, and waits for nobody.
 
         With `as_main`, it is also told that it is the main worker.

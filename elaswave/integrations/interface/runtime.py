@@ -175,7 +175,7 @@ class ShardedRuntime(Runtime):
         return runtime
 
     @property
-    def _engine(self) -> "ShardedEngine":
+    def _engine(self) -> ShardedEngine:
         return cast("ShardedEngine", self._loop.engine)
 
     def for_shapes(self, function: Callable[..., Any]) -> Callable[..., Any]:

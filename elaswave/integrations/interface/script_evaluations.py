@@ -4,7 +4,7 @@ Either each rank has its share of the batches, or every worker gets all batches 
 collectives that follow must know which it was, until the next batch of a training begins.
 """
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from typing import Any
 
@@ -32,7 +32,7 @@ class ScriptEvaluations:
         self.has_shares = False
 
     @contextmanager
-    def evaluating(self) -> Iterator[None]:
+    def evaluating(self) -> Generator[None]:
         """Report a world size of 1 in this context, in which this worker evaluates the data of all ranks.
 
         The script may reduce its results later, which would count each sample several times. So whether it has gathered
@@ -50,7 +50,7 @@ class ScriptEvaluations:
                 self._collectives.has_all_batches = not self._collectives.has_gathered
                 self._collectives.follows_imitation = True
 
-    def evaluate(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
+    def evaluate(self, batches: Iterable[Any]) -> Generator[Any]:
         """Yield each batch within its own context of `evaluating`.
 
         One context for all would not do: a script may keep its iterator, and train before the next batch.
@@ -82,7 +82,7 @@ class ScriptEvaluations:
             self._collectives.before.begin_share()
 
     @contextmanager
-    def in_share(self) -> Iterator[None]:
+    def in_share(self) -> Generator[None]:
         """Note that the script loops over its rank's share of an evaluation in this context.
 
         Collectives there aren't checked for a missing rank: in a smaller job each worker sees all batches, and needs no

@@ -8,7 +8,7 @@ Where folders can't be renamed, marks take the place of the renames.
 
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
@@ -24,7 +24,7 @@ WRITING_MARK = ".elaswave-unfinished"  # in a checkpoint that is written in plac
 
 
 @contextmanager
-def creating(folder: Path, staging_parents: Sequence[Path]) -> Iterator[Path]:
+def creating(folder: Path, staging_parents: Sequence[Path]) -> Generator[Path]:
     """Yield an empty folder for the files of a new checkpoint, and move it to `folder` when the block ends.
 
     It is made in the first of `staging_parents` from which it can be renamed there. Without such a parent, `folder`
@@ -63,7 +63,7 @@ def is_unfinished(folder: Path) -> bool:
 
 
 @contextmanager
-def updating(folder: Path) -> Iterator[Path]:
+def updating(folder: Path) -> Generator[Path]:
     """Yield an empty folder for the new files, and move them into `folder` when the context ends without an error."""
     _finish_pending_moves(folder)
     for abandoned in folder.glob(f"{UNFINISHED_PREFIX}*"):

@@ -2,7 +2,7 @@
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 
 import torch
@@ -55,7 +55,7 @@ class Vantage:
     # -- where the script is -----------------------------------------------------------------------------------
 
     @contextmanager
-    def alone(self, is_alone: bool = True) -> Iterator[None]:
+    def alone(self, is_alone: bool = True) -> Generator[None]:
         """Show this thread a world of one process in this context.
 
         This is for code of a framework that would otherwise divide work which the job divides itself. Where that
@@ -70,7 +70,7 @@ class Vantage:
         return self._thread.is_alone
 
     @contextmanager
-    def as_rank(self, imitated: ImitatedRank) -> Iterator[None]:
+    def as_rank(self, imitated: ImitatedRank) -> Generator[None]:
         """Act as a given rank in this context, also within `alone`, as for its batch of a framework's evaluation."""
         with assigned(self, imitated=imitated), assigned(self._thread, is_alone=False):
             if not imitated.is_loading:

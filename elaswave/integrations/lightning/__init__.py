@@ -15,7 +15,7 @@ Example:
         optimizer.step()
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any
@@ -37,6 +37,8 @@ from elaswave.integrations.lightning.package import (
 )
 from elaswave.integrations.lightning.trainer import TrainerStrategy
 from elaswave.launch.launch_settings import adopt_timeout
+lazy from elaswave.integrations.lightning.sharded import ShardedFabricStrategy, ShardedTrainerStrategy
+lazy from elaswave.integrations.lightning.sharding_options import read_strategy
 
 LIGHTNING_CONNECTORS = Patch(
     name="lightning-connectors",
@@ -98,9 +100,6 @@ def sharded_strategy(strategy: Any, kind: type, precision: Any) -> Any:
 
     Lightning's own would start processes of its own.
     """
-    from elaswave.integrations.lightning.sharded import ShardedFabricStrategy, ShardedTrainerStrategy
-    from elaswave.integrations.lightning.sharding_options import read_strategy
-
     sharded = ShardedTrainerStrategy if kind is TrainerStrategy else ShardedFabricStrategy
     check_releases(LIGHTNING_INTERNALS, [sharded], own_methods=OWN_METHODS)
     return sharded(read_strategy(strategy, precision))
@@ -160,7 +159,7 @@ def _adapt_connector(connector: Any, kind: type) -> None:
 
 
 @contextmanager
-def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
+def rank_zero_first(fabric: Fabric, local: bool = False) -> Generator[None]:
     """Let one worker run the block before the others.
 
     This replaces `Fabric.rank_zero_first`, at whose barrier a new worker would wait alone.

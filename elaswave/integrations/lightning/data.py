@@ -5,7 +5,7 @@ several nodes that doesn't reload its loaders. If the check may have changed the
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -26,7 +26,7 @@ SHUFFLING_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 @contextmanager
-def evaluating_for_all(trainer: Any, workers: int) -> Iterator[None]:
+def evaluating_for_all(trainer: Any, workers: int) -> Generator[None]:
     """Multiply the limits on validation and test batches by the number of ranks in this context.
 
     A limit counts the batches of one rank, but if the script names this strategy, a worker evaluates those of all.

@@ -5,7 +5,7 @@ new values. A write through `.data` is found only in steps 1, 2, 4, 8 and so on.
 changes would stay unchanged in a job that has shrunk, as that hook doesn't run for another rank's batch.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, product
 from typing import Any
@@ -56,7 +56,7 @@ def is_of_lightning(definition: Any) -> bool:
 
 
 @contextmanager
-def watching_batch(batch: Any) -> Iterator[None]:
+def watching_batch(batch: Any) -> Generator[None]:
     """Report a difference if a part of the batch is replaced or written to in this context."""
     leaves = tree_leaves(batch)
     before = [*map(write_mark, leaves)]
@@ -66,7 +66,7 @@ def watching_batch(batch: Any) -> Iterator[None]:
 
 
 @contextmanager
-def watching_module(module: torch.nn.Module, *, compares_values: bool) -> Iterator[None]:
+def watching_module(module: torch.nn.Module, *, compares_values: bool) -> Generator[None]:
     """Report a difference if a weight or buffer changes in this context.
 
     A write through `.data` shows only if this `compares_values`, which waits for the device.

@@ -5,7 +5,6 @@ when it has ended. After a failure, the next main worker logs what may be missin
 """
 
 import csv
-import inspect
 import math
 import os
 from collections import deque
@@ -18,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
+from elaswave.base.foreign_code import signature_of
 from elaswave.integrations.interface import framework_loop, launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.reductions import reduction_of
@@ -30,7 +30,7 @@ from elaswave.script.assigned import assigned
 from elaswave.script.loop.main_worker import trackers
 from elaswave.script.loop.steps.step import Step
 
-LOG_OPTIONS = [*inspect.signature(LightningModule.log).parameters][3:]  # those after name and value
+LOG_OPTIONS = [*signature_of(LightningModule.log).parameters][3:]  # those after name and value
 EXTREMES: dict[str, Callable[..., float]] = {"max": max, "min": min}
 CSV_FILE = "metrics.csv"
 KEPT_ROWS_MAX = 1000

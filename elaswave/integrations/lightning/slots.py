@@ -8,7 +8,7 @@ optimizer's step: it computes the rest, and sums the gradients.
 import copy
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -355,7 +355,7 @@ class AccumulationSlots:
     # -- the loop's counters -----------------------------------------------------------------------------------
 
     @contextmanager
-    def _counting_one_zeroing(self) -> Iterator[None]:
+    def _counting_one_zeroing(self) -> Generator[None]:
         """Let Lightning count only the first `zero_grad` of a pass, however many batches this worker computes."""
         counters = self._optimizer_progress.optimizer.zero_grad
         before = dict(vars(counters.total)), dict(vars(counters.current))
@@ -366,7 +366,7 @@ class AccumulationSlots:
         self._has_zeroed |= vars(counters.total) != before[0]
 
     @contextmanager
-    def _counters_kept(self) -> Iterator[None]:
+    def _counters_kept(self) -> Generator[None]:
         """Restore the loop's counters of batches after this context."""
         progress = self._epoch_loop.batch_progress
         fetcher = self._trainer.fit_loop._data_fetcher
@@ -379,7 +379,7 @@ class AccumulationSlots:
             yield
 
     @contextmanager
-    def _counters_moved(self, distance: int) -> Iterator[None]:
+    def _counters_moved(self, distance: int) -> Generator[None]:
         """Advance the loop's batch counters by `distance` in this context, and set `is_last_batch` to match."""
         progress = self._epoch_loop.batch_progress
         is_last = self._index + 1 >= self._trainer.fit_loop._data_fetcher.length

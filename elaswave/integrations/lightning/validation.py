@@ -61,7 +61,7 @@ def divided(trainer: Any, loader: Any, rank: int, ranks: int) -> Any:
         has_shares = trainer._accelerator_connector.use_distributed_sampler
     try:
         return RankLoaders(trainer, loader, ranks).of(rank) if has_shares else loader
-    except (MisconfigurationException, TypeError):  # DDP refuses such a loader
+    except MisconfigurationException, TypeError:  # DDP refuses such a loader
         return loader
 
 

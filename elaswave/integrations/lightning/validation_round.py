@@ -7,7 +7,7 @@ Logged rows and `trainer.save_checkpoint` wait for the last pass.
 
 import copy
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -183,7 +183,7 @@ class Validation:
         return Logged(outputs, rows, *map(dict, metrics))
 
     @contextmanager
-    def _with_loaders_of(self, rank: int) -> Iterator[None]:
+    def _with_loaders_of(self, rank: int) -> Generator[None]:
         """Give the evaluation loop a rank's loaders in this context, and skip the hooks that run once for all ranks."""
         loop = self._evaluation_loop
         combined = copy.copy(loop._combined_loader)
@@ -203,7 +203,7 @@ class Validation:
             self.rounds.note_progress()
 
     @contextmanager
-    def _keeping(self, rows: list[Any]) -> Iterator[None]:
+    def _keeping(self, rows: list[Any]) -> Generator[None]:
         """Buffer the calls of `log_metrics` in `rows` in this context, until the validation's results are final."""
         loggers = self._trainer.loggers
 

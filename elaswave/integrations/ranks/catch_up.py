@@ -18,7 +18,7 @@ calls `next`. So the wait grows only with the number of past epochs.
 
 import sys
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum, auto
 from itertools import takewhile
@@ -278,7 +278,7 @@ class RankCatchUp:
         return paths | {*(self._snapshots.capture().paths if self.is_past_safe_point else ())}
 
     @contextmanager
-    def keeping_own_values(self) -> Iterator[None]:
+    def keeping_own_values(self) -> Generator[None]:
         """Keep this rank's variables and learning rates in a context in which a framework loads a survivor's state.
 
         That has the state of the survivor's callbacks, and within a pass, what later hooks have made of the rates.

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from elaswave.communicator.group import Group
 from elaswave.errors import ProtocolError
 from elaswave.script.loop.membership.workers import ActiveWorkers
+lazy from elaswave.state.zero import snapshot_ring  # a loop of the script's own needs nothing of that package
 
 SIZE_BYTES = 8
 ROWS_BYTES_MAX = 16 << 10  # of the notes in all rows together
@@ -46,8 +47,6 @@ def neighbours_in(workers: ActiveWorkers, copies: int) -> Neighbours:
 
     Each worker gets `copies` holders, at least one, which are chosen by failure domain.
     """
-    from elaswave.state.zero import snapshot_ring  # a loop of the script's own needs nothing of that package
-
     holders = snapshot_ring.holders(workers.domains_of(workers.ids), max(1, copies))
     own_rank = workers.group.rank
     return Neighbours(holders[own_rank], [peer for peer, of_peer in enumerate(holders) if own_rank in of_peer])

@@ -41,7 +41,7 @@ class VariableSamples:
                 for path, digest in self._digests.get(visit, {}).items()
                 if digests.get(path, digest) != digest
             }
-        except (ValueError, AttributeError, RecursionError):
+        except ValueError, AttributeError, RecursionError:
             raise ProtocolError("a member sent digests of variables that can't be read") from None
 
     def clear(self) -> None:

@@ -13,7 +13,7 @@ job that has shrunk, and say so:
 
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from operator import itemgetter
@@ -199,7 +199,7 @@ class WaitingRanks(RankMap):
             raise _RankMissing
 
     @contextmanager
-    def noting_shrinking(self) -> Iterator[None]:
+    def noting_shrinking(self) -> Generator[None]:
         """Record in the journal if the job shrinks in this context, whose wait for failed ranks is unrecorded."""
         were_real = self.are_several
         yield

@@ -6,13 +6,14 @@ The last bit of the weights from `merge_and_unload` may depend on the number of 
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
-from inspect import signature
 from typing import Any, cast
 
 import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
+lazy from peft import get_peft_model_state_dict
 
+from elaswave.base.foreign_code import signature_of
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.gathered_parameters import is_gathered
 from elaswave.engines.sharded.registered_objects import RegisteredObjects
@@ -85,8 +86,6 @@ def saved_parameters(model: Any) -> list[nn.Parameter]:
     """
     if not has_adapters(model):
         return [*model.parameters()]
-    from peft import get_peft_model_state_dict
-
     parameters = dict(model.named_parameters(remove_duplicate=False))
     placeholders = {name: torch.zeros(()).expand(parameter.shape) for name, parameter in parameters.items()}
     state = model.state_dict() | placeholders
@@ -108,7 +107,7 @@ def saved_parameters(model: Any) -> list[nn.Parameter]:
 def _save_pretrained(job: Job, task: JointTask, model: Any, /, *args: Any, **options: Any) -> None:
     """Call a sharded model's own `save_pretrained`, on the main worker with gathered weights if it needs those."""
     save = type(model).save_pretrained
-    state = signature(save).bind(model, *args, **options).arguments.get("state_dict", options.get("state_dict"))
+    state = signature_of(save).bind(model, *args, **options).arguments.get("state_dict", options.get("state_dict"))
     if options.get("distributed_checkpoint"):  # each worker writes its shards
         _check_all_call(job, "save_pretrained with distributed_checkpoint")
         _reshard(job)

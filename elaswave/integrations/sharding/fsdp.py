@@ -129,7 +129,7 @@ def _read_wrapping(keys: Keys) -> dict[str, Any]:
     ignored = keys.take("ignored_modules")
     try:
         re.compile(ignored or "")
-    except (re.error, TypeError):
+    except re.error, TypeError:
         raise keys.error("ignored_modules", ignored, "give a regular expression for the modules' names") from None
     return {
         "wrapping": Wrapping(policy.lower()),

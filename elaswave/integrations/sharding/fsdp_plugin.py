@@ -3,7 +3,7 @@
 All code finds it there, except the few methods of Accelerate whose work the sharded engine has taken over.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext
 from functools import cache, wraps
 from typing import Any
@@ -70,7 +70,7 @@ def remove_plugin() -> Any:
 
 
 @contextmanager
-def without_plugin() -> Iterator[None]:
+def without_plugin() -> Generator[None]:
     """Hide the FSDP plugin from Accelerate's global state in this context, so that code takes its path without FSDP."""
     plugin = remove_plugin()
     try:

@@ -5,7 +5,6 @@ with DeepSpeed it logs that of the next step.
 """
 
 import dataclasses
-import inspect
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.base.config_keys import AUTO
+from elaswave.base.foreign_code import signature_of
 from elaswave.engines.deepspeed.settings import torch_optimizer_of
 from elaswave.errors import ConfigError, NotElastic
 
@@ -128,7 +128,7 @@ def check_sections(optimizer: Any, scheduler: Any) -> None:
     """Raise ConfigError if the `optimizer` or `scheduler` section asks for what torch has no counterpart of."""
     if optimizer is not None:
         name, options = torch_optimizer_of(optimizer)
-        _check_names("optimizer", options, [*inspect.signature(getattr(torch.optim, name)).parameters][1:])
+        _check_names("optimizer", options, [*signature_of(getattr(torch.optim, name)).parameters][1:])
     if scheduler is not None:
         kind = SCHEDULES.get(str(scheduler.get("type")))
         if kind is None:

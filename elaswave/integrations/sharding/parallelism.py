@@ -3,6 +3,8 @@
 from typing import Any
 
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+lazy from accelerate import ParallelismConfig
+lazy from accelerate.utils import TorchContextParallelConfig
 
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.grid import Grid, fit_grid
@@ -69,9 +71,6 @@ def show_config(accelerator: Any, groups: Groups) -> None:
 
     The job still shares out the batches.
     """
-    from accelerate import ParallelismConfig
-    from accelerate.utils import TorchContextParallelConfig
-
     PARALLELISM_CONFIG.check()
     config = ParallelismConfig(
         dp_replicate_size=groups.replicas,

@@ -37,6 +37,7 @@ from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.assigned import assigned
 from elaswave.state.mapped_tensors import bytes_of, mapped_like, moved_to_file, regions_of, spill, write_bytes
+lazy from elaswave.integrations.sharding.tensor_parallel import serve_meshes
 
 CONVERTED_WEIGHTS = Patch(
     name="converted-weights",
@@ -146,8 +147,6 @@ def _serve_tensor_parallelism() -> None:
     Only such a script has imported what that needs.
     """
     if hidden_variables:
-        from elaswave.integrations.sharding.tensor_parallel import serve_meshes
-
         serve_meshes()
 
 

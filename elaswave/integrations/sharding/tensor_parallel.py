@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+lazy from transformers.distributed.utils import TransformersDeviceMesh
 
 from elaswave.base.patches import Patch
 from elaswave.base.releases import installed, release_of
@@ -63,8 +64,6 @@ def _meshes_of_job(plain_meshes: Callable[[Any], Any], config: Any) -> Any:
 
     This joins the job, as the model is sharded while it is loaded.
     """
-    from transformers.distributed.utils import TransformersDeviceMesh
-
     has_own_group = has_process_group() and launched.held_job() is None
     if config.tp_size == 1 or has_own_group or not launched.is_launcher_hidden():
         return plain_meshes(config)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-def gather_to_main(engine: "ShardedEngine", tensor: DTensor, dtype: torch.dtype) -> torch.Tensor | None:
+def gather_to_main(engine: ShardedEngine, tensor: DTensor, dtype: torch.dtype) -> torch.Tensor | None:
     """Return the unsharded tensor on the main worker. All workers call this; the others may get None."""
     if is_gathered(tensor):
         return tensor.detach()

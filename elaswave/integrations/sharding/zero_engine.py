@@ -41,7 +41,7 @@ OF_PREPARED_MODELS = (
     *("_zero3_consolidated_16bit_state_dict", "save_16bit_model", "save_checkpoint", "load_checkpoint"),
 )
 
-_engines: "weakref.WeakKeyDictionary[nn.Module, ZeroEngine]" = weakref.WeakKeyDictionary()
+_engines: weakref.WeakKeyDictionary[nn.Module, ZeroEngine] = weakref.WeakKeyDictionary()
 
 
 class ZeroEngine:

@@ -1,7 +1,7 @@
 """`GatheredParameters` and `deepspeed.comm` in a script that has asked its framework for ZeRO."""
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager, nullcontext
 from functools import cache
 from typing import Any
@@ -16,6 +16,7 @@ from elaswave.integrations.sharding.added_attributes import refuse_call
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.job import loop_of
 from elaswave.launch.worker.import_hooks import AfterImport
+lazy from elaswave.engines.sharded.gathered_parameters import NAME, gathered
 
 ZERO_FUNCTIONS = Patch(
     name="zero-functions",
@@ -91,13 +92,11 @@ def _enter(self: Any) -> None:
 
 
 @contextmanager
-def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) -> Iterator[None]:
+def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) -> Generator[None]:
     """Show parameters unsharded in this context; afterwards all workers keep what `modifier_rank` has changed.
 
     Raises NotElastic for sharded parameters outside of the training, and within it for a modifier other than rank 0.
     """
-    from elaswave.engines.sharded.gathered_parameters import NAME, gathered
-
     job = role.job
     engine: Any = loop_of(job).engine if job is not None and job._has_begun else None
     if engine is None or engine.computes_alone:

@@ -1,7 +1,7 @@
 """Replaces attributes of a trainer for a while, and restores what a repeated batch has counted there."""
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -46,7 +46,7 @@ def in_place_of(owner: Any, name: str, function: Callable[..., Any]) -> Any:
 
 
 @contextmanager
-def shadowed(owner: Any, **attributes: Any) -> Iterator[None]:
+def shadowed(owner: Any, **attributes: Any) -> Generator[None]:
     """Put these attributes into an object's own dict in this context, and restore its entries afterwards.
 
     They shadow the methods of its class. Unlike with `assigned`, they need not exist, and no `__setattr__` sees them.

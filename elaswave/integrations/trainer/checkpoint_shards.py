@@ -2,7 +2,7 @@
 
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from itertools import filterfalse
 from pathlib import Path
@@ -37,7 +37,7 @@ def mark_as_being_written(checkpoint: Path) -> None:
 
 
 @contextmanager
-def writing_own_files(checkpoint: Path, *, has_shards: bool) -> Iterator[None]:
+def writing_own_files(checkpoint: Path, *, has_shards: bool) -> Generator[None]:
     """Mark a checkpoint as unfinished while the Trainer writes its own files in this context.
 
     The Trainer writes in place, perhaps over the files of another run. Its state is the last file.
@@ -85,7 +85,7 @@ def _lacks_state(checkpoint: Path) -> bool:
     """Return whether a checkpoint's `trainer_state.json` is missing or truncated."""
     try:
         json.loads((checkpoint / TRAINER_STATE_NAME).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return True
     return False
 

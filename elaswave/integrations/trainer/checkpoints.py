@@ -42,7 +42,7 @@ class Checkpoints:
 
     trainer: Any
     job: Job
-    files: "ShardedFiles | None"
+    files: ShardedFiles | None
     computation: TrainerSteps | None
     progress: Progress | None
     update_role: Callable[[], None]

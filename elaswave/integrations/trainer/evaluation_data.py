@@ -126,7 +126,7 @@ class RoundLoader:
             if self._is_prepared:
                 vars(self._given).update(end_of_dataloader=self.end_of_dataloader, remainder=self.remainder)
 
-    def _of_indices(self, by_rank: Sequence[Sequence[Any]]) -> Generator[RoundData, None, None]:
+    def _of_indices(self, by_rank: Sequence[Sequence[Any]]) -> Generator[RoundData]:
         """Yield one batch for every rank at a time from a map-style data set, given each rank's sample indices."""
         if not by_rank[0]:
             return
@@ -234,7 +234,7 @@ def _loader_of_rank(own_loader: Any, rank: int, ranks: int) -> DataLoader:
     return loader
 
 
-def _with_last_marked(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
+def _with_last_marked(rounds: Iterator[RoundData]) -> Generator[RoundData]:
     """Yield the rounds with `is_last` set on the last one, for which this reads one round ahead."""
     for round_data, following in pairwise(chain(rounds, [NO_BATCH])):
         yield round_data._replace(is_last=following is NO_BATCH)

@@ -1,6 +1,6 @@
 """Lets a Trainer say that FSDP is on, except to the code whose work the sharded engine has taken over."""
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
 
@@ -41,14 +41,14 @@ class FsdpState:
 
 
 @contextmanager
-def without_fsdp(trainer: Any) -> Iterator[None]:
+def without_fsdp(trainer: Any) -> Generator[None]:
     """Let the Trainer read and write the files of an unsharded model in this context; see `ShardedFiles`."""
     with without_plugin(), shadowed(trainer, is_fsdp_enabled=False):
         yield
 
 
 @contextmanager
-def as_sharded(trainer: Any) -> Iterator[None]:
+def as_sharded(trainer: Any) -> Generator[None]:
     """Keep the model, its `generate` and its optimizer as `shard_models` has left them, while the Trainer prepares."""
     model = trainer.model
     generation = {"generate": model.generate} if trainer.is_fsdp_enabled and hasattr(model, "generate") else {}

@@ -5,7 +5,7 @@ So all gather the unsharded weights first, as TRL does with ZeRO-3, and then eac
 """
 
 import functools
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -13,12 +13,14 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch import nn
+lazy from torch.distributed.fsdp import FSDPModule
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.trainer.progress import other_modules
 from elaswave.integrations.trainer.steps import StepAbandoned
 from elaswave.job import Job, loop_of
 from elaswave.state.placeholders import is_sharded
+lazy from elaswave.engines.sharded.gathered_parameters import is_gathered
 
 
 @dataclass(slots=True)
@@ -39,7 +41,7 @@ _is_refused = ContextVar("is_refused", default=False)
 
 
 @contextmanager
-def without_generation() -> Iterator[None]:
+def without_generation() -> Generator[None]:
     """Refuse a sharded model's `generate` in this context, where each rank may decide for itself whether to call it."""
     token = _is_refused.set(True)
     try:
@@ -80,8 +82,6 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
 
 def _is_gathered_by_script(model: nn.Module) -> bool:
     """Return whether the script has gathered all of a model's sharded parameters, as by `GatheredParameters`."""
-    from elaswave.engines.sharded.gathered_parameters import is_gathered
-
     return any(map(is_gathered, model.parameters())) and not any(map(is_sharded, model.parameters()))
 
 
@@ -96,7 +96,7 @@ def unsharded_weights(trainer: Any, job: Job) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def _gathered(job: Job, models: Iterable[nn.Module]) -> Iterator[None]:
+def _gathered(job: Job, models: Iterable[nn.Module]) -> Generator[None]:
     """Give these sharded models their unsharded weights in this context. All workers must enter it together.
 
     Raises StepAbandoned if a worker has failed, as the gathered weights are then invalid.
@@ -116,8 +116,6 @@ def _gathered(job: Job, models: Iterable[nn.Module]) -> Iterator[None]:
 
 def _set_whole(model: nn.Module, *, is_whole: bool) -> None:
     """Gather a model's unsharded weights and keep them across forward passes, or with `is_whole=False` free them."""
-    from torch.distributed.fsdp import FSDPModule
-
     gathering = _sharded[model]
     gathering.is_whole = is_whole
     for module in model.modules():

@@ -39,7 +39,7 @@ def drop_repeated_hooks() -> None:
         earlier = getattr(model, "_require_grads_hooks", [])
         enable(model)
         added = model._require_grads_hooks
-        if earlier and len(earlier) == len(added) and all(map(_repeats, added, earlier)):
+        if earlier and len(earlier) == len(added) and all(map(_repeats, added, earlier, strict=True)):
             for handle in added:
                 handle.remove()
             model._require_grads_hooks = earlier

@@ -2,7 +2,7 @@
 
 import copy
 import operator
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -44,7 +44,7 @@ class Origin(NamedTuple):
 class WholeLoader(DataLoaderShard):
     """A prepared loader that gives every worker all batches."""
 
-    def __iter__(self) -> Generator[Any, None, None]:
+    def __iter__(self) -> Generator[Any]:
         return evaluations.evaluate(super().__iter__())
 
 
@@ -72,7 +72,7 @@ class EvaluationLoader(DataLoaderShard):
         )
         return super().__len__() if is_divided else len(whole_of(self))
 
-    def __iter__(self) -> Generator[Any, None, None]:
+    def __iter__(self) -> Generator[Any]:
         """Yield this rank's shard of the batches; where the ranks can't split the loop, warn and yield all batches."""
         rank = divided_work.rank_for_loop(world, evaluations, "the loop over an evaluation loader")
         if rank is None:
@@ -109,20 +109,20 @@ class Preparation:
         self.is_for_evaluation = False
 
     @classmethod
-    def of(cls, accelerator: Any, group_size: int) -> "Preparation":
+    def of(cls, accelerator: Any, group_size: int) -> Preparation:
         """Return an accelerator's preparation, which the first call installs."""
         if PREPARATION not in vars(accelerator):
             vars(accelerator)[PREPARATION] = accelerator.prepare_data_loader = cls(accelerator, group_size)
         return vars(accelerator)[PREPARATION]
 
     @contextmanager
-    def for_training(self) -> Iterator[None]:
+    def for_training(self) -> Generator[None]:
         """Prepare the loaders of an unedited script for their rank in this context."""
         with shadowed(self, is_for_rank=bool(launched.unedited_script) and self._group_size == 1):
             yield
 
     @contextmanager
-    def making_loader(self, *, is_training: bool) -> Iterator[None]:
+    def making_loader(self, *, is_training: bool) -> Generator[None]:
         """Let the Trainer make a loader in this context; as a single process, unless it is a rank's training loader."""
         if self.is_for_rank:
             yield
@@ -198,7 +198,7 @@ def checked_whole_of(loader: Any) -> Any:
 
 
 def _has_changed(own: Any, origin: Origin) -> bool:
-    return not all(map(operator.is_, _settings_of(own), origin.settings))
+    return not all(map(operator.is_, _settings_of(own), origin.settings, strict=False))
 
 
 def hook_of(trainer: Any, get_train_dataloader: Callable[[], Any]) -> LoaderHook:

@@ -10,6 +10,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.sharding.request import DISPATCHED, FP16_REFUSAL, Sharding
 from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.integrations.trainer.progress import other_modules
+lazy from elaswave.integrations.sharding import parallelism, tensor_parallel
 
 NOT_ELASTIC = "is not elastic with tensor or context parallelism"
 
@@ -24,8 +25,6 @@ def create_accelerator(trainer: Any, asked: Sharding | None, create: Callable[[]
     if not (is_divided or (asked and asked.groups)):
         create()
         return asked
-    from elaswave.integrations.sharding import parallelism, tensor_parallel
-
     sharding = tensor_parallel.sharding_for(trainer.model, asked)
     assert sharding is not None
     assert sharding.groups is not None

@@ -5,7 +5,7 @@ All workers learn what it has changed, so that any of them can still compute any
 
 import copy
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -86,7 +86,7 @@ class SampledSteps(TrainerSteps):
         self._own_rank = -1  # its batches get the attributes that the failed worker has assigned
 
     @contextmanager
-    def _sampled(self, inputs: Any) -> Iterator[tuple[Any, Any]]:
+    def _sampled(self, inputs: Any) -> Generator[tuple[Any, Any]]:
         """Yield the present batch as its rank has sampled it, and its `num_items_in_batch`."""
         if not self._by_rank:
             yield self._as_sampled(inputs)
@@ -126,7 +126,7 @@ class _Sampling:
         with self._without_count_of_filler(has_filler=numbers[-1] >= num_batches):
             batches, items = trainer.get_batch_samples(self._as_loader_yields(given), len(given), device)
         check_same_number(batches, len(given))
-        edits = [*map(_edit_of, batches, versions)]
+        edits = [*map(_edit_of, batches, versions, strict=True)]
         if not states.is_storable([edits, items]):
             raise NotElastic("Trainer.get_batch_samples", type(trainer).__name__, *UNSENDABLE)
         assigned = {name: value for name, value in vars(trainer).items() if value is not before.get(name)}

@@ -33,7 +33,7 @@ class Scales(TrainerCallback, ExportableState):
         return {"args": {}, "attributes": dict(vars(self))}
 
     @staticmethod
-    def of(trainer: Any) -> "Scales":
+    def of(trainer: Any) -> Scales:
         return next(callback for callback in trainer.callback_handler.callbacks if isinstance(callback, Scales))
 
 

@@ -37,7 +37,7 @@ NO_MODELS: Mapping[str, nn.Module] = {}
 
 
 def save_shards(
-    engine: "ShardedEngine",
+    engine: ShardedEngine,
     folder: Path,
     model: nn.Module,
     optimizers: Sequence[Optimizer],
@@ -78,7 +78,7 @@ def save_shards(
     engine.unsharded_tensors.write_checkpoint(save)
 
 
-def finish_saves(engine: "ShardedEngine") -> None:
+def finish_saves(engine: ShardedEngine) -> None:
     """Wait until the checkpoints that `save_shards` has begun are complete or have failed. Collective."""
     saver = cast(ShardSaver, engine.loop.saver)
     saver.wait()
@@ -87,7 +87,7 @@ def finish_saves(engine: "ShardedEngine") -> None:
 
 
 def _copy_shard_to_host(
-    engine: "ShardedEngine",
+    engine: ShardedEngine,
     folder: Path,
     step: int,
     model: nn.Module,
@@ -123,7 +123,7 @@ def _state_without(model: nn.Module, excluded: Container[nn.Parameter]) -> dict[
 
 
 def load_shards(
-    engine: "ShardedEngine",
+    engine: ShardedEngine,
     folder: Path,
     model: nn.Module,
     optimizers: Sequence[Optimizer],

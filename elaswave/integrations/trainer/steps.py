@@ -2,7 +2,7 @@
 
 import copy
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
@@ -98,7 +98,7 @@ class TrainerSteps:
         return Runtime(self._job)
 
     @contextmanager
-    def training(self) -> Iterator[None]:
+    def training(self) -> Generator[None]:
         """Provide the context in which the Trainer trains. Subclasses replace methods of the trainer in it."""
         yield
 
@@ -193,12 +193,12 @@ class TrainerSteps:
         self._trainer.state.num_input_tokens_seen = self._tokens_before + earlier * self._tensor_size
 
     @contextmanager
-    def _sampled(self, inputs: Any) -> Iterator[tuple[Any, Any]]:
+    def _sampled(self, inputs: Any) -> Generator[tuple[Any, Any]]:
         """Yield the present batch and its `num_items_in_batch`, as `get_batch_samples` would return them."""
         yield inputs, self._items_for(self._runtime.batch_in_step, self._count_items(inputs))
 
     @contextmanager
-    def _without_futile_backward(self) -> Iterator[None]:
+    def _without_futile_backward(self) -> Generator[None]:
         """Skip a batch's backward pass in this context, if the batch runs only to learn the inputs of its collectives.
 
         TRL gathers metrics in every batch, so a job that lacks a rank would otherwise compute each step twice. A

@@ -6,7 +6,7 @@ and in a smaller job some of the missing ranks'. The loop is entered for each st
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -178,7 +178,7 @@ class StockStep:
 
 
 @contextmanager
-def _as_if_iterated(loader: Any, step: Step) -> Iterator[None]:
+def _as_if_iterated(loader: Any, step: Step) -> Generator[None]:
     """Make a prepared loader look to Accelerate as if it yielded a step's batches, which the job reads itself."""
     if not isinstance(loader, DataLoaderStateMixin):
         yield

@@ -104,7 +104,7 @@ class Recorder:
             return
         try:
             number = float(value)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             return
         observation = Observation(
             pid=os.getpid(),

@@ -19,6 +19,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+lazy import numpy
+lazy from torch.optim.optimizer import register_optimizer_step_pre_hook
+
 from elaswave.base.clock import SYSTEM
 from elaswave.base.foreign_code import resolve
 from elaswave.base.heap import live_instances
@@ -30,6 +33,7 @@ from elaswave.integrations.trial.course import TrialPlan, TrialProgress
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.launch.worker.status import this_worker
+lazy from elaswave.launch.worker.fingerprints import is_empty_step, local_shard, parameters_of
 
 TRIAL_PROBE = Patch(
     name="trial-probe",
@@ -96,8 +100,6 @@ class Probe:
 
     def before_step(self, optimizer: Any, *_: object) -> None:
         """Record the optimizer's last update, stop if the trial ends here, and sample the weights for the next."""
-        from elaswave.launch.worker.fingerprints import is_empty_step, local_shard, parameters_of
-
         if self._torch.compiler.is_compiling() or write_sandbox.is_sandboxed():
             return
         parameters = [parameter for parameter in parameters_of(optimizer) if parameter.requires_grad]
@@ -156,8 +158,6 @@ class Probe:
 
     def _generators(self) -> int:
         """Return a hash of the states of the global random number generators."""
-        import numpy
-
         torch = self._torch
         states = [torch.get_rng_state(), *([torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else [])]
         return hash((random.getstate(), str(numpy.random.get_state()), *(state.numpy().tobytes() for state in states)))
@@ -202,8 +202,6 @@ def install(words: Sequence[str]) -> None:
     observers.install(plan.folder)
 
     def add_hook(name: str) -> None:
-        from torch.optim.optimizer import register_optimizer_step_pre_hook
-
         register_optimizer_step_pre_hook(Probe(plan, course, sys.modules[name]).before_step)
 
     AfterImport(["torch"], add_hook).begin()

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+lazy from torch.optim.optimizer import register_optimizer_step_pre_hook
+
 from elaswave.base.patches import Patch
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker.import_hooks import AfterImport
@@ -61,8 +63,6 @@ def install(report: Callable[..., None]) -> None:
 
     def patch(name: str) -> None:
         """Replace torchrun's launch, or hook torch's backward pass and optimizers, once `name` is imported."""
-        from torch.optim.optimizer import register_optimizer_step_pre_hook
-
         module: Any = sys.modules[name]
         if name == LAUNCHER:
             TRIAL_START.check()

@@ -123,7 +123,7 @@ def _lines_of(nodes: Sequence[ast.stmt]) -> range:
 def _tree_of(file: str) -> ast.Module:
     try:
         return ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return ast.parse("")
 
 

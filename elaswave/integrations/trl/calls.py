@@ -60,7 +60,7 @@ def _send(method: str, url: str, timeout_s: float, **options: Any) -> requests.R
         response = requests.request(method, url, timeout=(HANG_S, timeout_s), **options)
     except requests.Timeout:
         raise NoAnswer("it hangs") from None
-    except (requests.ConnectionError, requests.exceptions.ChunkedEncodingError):
+    except requests.ConnectionError, requests.exceptions.ChunkedEncodingError:
         raise ServerLost("it is gone") from None
     if response.status_code >= 500 or response.status_code in OVERLOADED_STATUSES:
         raise ServerLost(f"{response.status_code}: {text_of(response)}")

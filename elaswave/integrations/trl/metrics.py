@@ -7,7 +7,7 @@ other numbers are means over the batches.
 import math
 import re
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypedDict
 
@@ -111,7 +111,7 @@ def _pooled_deviation(groups: Sequence[tuple[float, float, int]]) -> float:
 
 
 @contextmanager
-def capturing_table(trainer: Any) -> Iterator[dict[str, Any]]:
+def capturing_table(trainer: Any) -> Generator[dict[str, Any]]:
     """Yield a dict that afterwards has the completions which the trainer has logged in this context.
 
     It stays empty unless the trainer has `log_completions`.

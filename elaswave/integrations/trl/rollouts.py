@@ -16,7 +16,7 @@ A replay uses no server. In an evaluation before `train()`, a standby's reward f
 """
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -50,6 +50,7 @@ from elaswave.job import Job
 from elaswave.script.loop.kind import BY_SUBSTEP_KEY
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.once_store import Span
+lazy from elaswave.integrations.trl.generation import before_construction, pool_of
 
 ROLLOUTS_FOLDER = "rollouts"  # in a checkpoint: generations that later steps use
 PER_TOKEN_LOSSES = (
@@ -97,8 +98,6 @@ def prepare_construction(trainer: Any, args: Any) -> None:
     check_releases(TRL_INTERNALS.for_classes(classes))
     if uses_servers(args):
         check_releases(TRL_SERVER_INTERNALS)
-        from elaswave.integrations.trl.generation import before_construction
-
         before_construction(trainer)
 
 
@@ -106,8 +105,6 @@ def servers_of(trainer: Any) -> Any:
     """Return the trainer's `ServerPool`, or None."""
     if not (is_trl_trainer(trainer) and uses_servers(trainer.args)):
         return None
-    from elaswave.integrations.trl.generation import pool_of
-
     return pool_of(trainer)
 
 
@@ -168,7 +165,7 @@ class Rollouts(TrainerSteps):
         self._unsharded_weights = ExitStack()  # of a sharded model, while a batch generates
 
     @contextmanager
-    def training(self) -> Iterator[None]:
+    def training(self) -> Generator[None]:
         """Patch the trainer's generation methods in this context, and attach its vLLM servers to the job."""
         if self.ranks > 1:
             role.tell(ALONE_IN_BATCHES.format(name=type(self._trainer).__name__))

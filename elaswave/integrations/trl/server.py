@@ -11,7 +11,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -211,7 +211,7 @@ class Server:
         with _sender_lock(self.url, timeout_s, on_wait) as on_wait_with_lock:
             try:
                 self._try_update(weights, wanted, timeout_s, on_wait_with_lock)
-            except (ServerLost, ConfigError):
+            except ServerLost, ConfigError:
                 raise
             except Exception:  # the connection has broken, perhaps as the server was restarted
                 try:
@@ -290,7 +290,7 @@ def _end_worker(url: str) -> None:
 
 
 @contextmanager
-def _sender_lock(url: str, timeout_s: float, on_wait: Callable[[], None]) -> Iterator[Callable[[], None]]:
+def _sender_lock(url: str, timeout_s: float, on_wait: Callable[[], None]) -> Generator[Callable[[], None]]:
     """Let one worker at a time send weights to a server, by the lock of a file in the run folder.
 
     Yields `on_wait` extended by a sign of life, which the holder must call while it waits for the server. The kernel

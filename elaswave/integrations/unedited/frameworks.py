@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, NamedTuple
 
-from elaswave.base.foreign_code import resolve
+from elaswave.base.foreign_code import resolve, signature_of
 from elaswave.base.internals import FSDP_INTERNALS, TORCH_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
@@ -324,9 +324,9 @@ def _describe_as(plain: type, elastic: type) -> None:
 
 def _joint_signature(plain: Any, elastic: Any) -> inspect.Signature:
     """Return a signature with the framework's parameters, and after them those that the elastic method adds."""
-    parameters = {**inspect.signature(plain).parameters}
+    parameters = {**signature_of(plain).parameters}
     kinds = {parameter.kind for parameter in parameters.values()} - {inspect.Parameter.KEYWORD_ONLY}
-    for name, parameter in inspect.signature(elastic).parameters.items():
+    for name, parameter in signature_of(elastic).parameters.items():
         if parameter.kind not in kinds:
             parameters.setdefault(name, parameter)
     return inspect.Signature(sorted(parameters.values(), key=lambda parameter: parameter.kind))

@@ -48,6 +48,8 @@ from elaswave.lab.bench.continual_learning import perceptrons
 from elaswave.lab.bench.continual_learning.experiment import Experiment, score_contenders
 from elaswave.lab.bench.harness.result import PROGRESS, Metrics, Result, as_table, at_least, at_most
 from elaswave.launch.bootstrap import die_with_parent
+lazy from elaswave.lab.bench import styles
+lazy from elaswave.lab.bench.continual_learning import binary_nets, facts, gem_protocol, language
 
 PAGE_WIDTH = 180  # characters in a line
 
@@ -249,9 +251,6 @@ def _seeds(arguments: argparse.Namespace) -> Sequence[int]:
 def _run_experiment(name: str, arguments: argparse.Namespace) -> Experiment:
     """Run the experiment of this name, with the seeds and options of the command line."""
     # Imported here, as they import this module.
-    from elaswave.lab.bench import styles
-    from elaswave.lab.bench.continual_learning import binary_nets, facts, gem_protocol, language
-
     match name:
         case "two teachers":
             return binary_nets.teachers_experiment(FIRST_SEED, binary_nets.Scale())

@@ -91,7 +91,7 @@ def _by_size(arguments: argparse.Namespace, base: Config) -> Result:
         if measured.keys() != {NONE, DEFAULT}:
             return result
         added = {
-            f"added_{metric}": list(map(operator.sub, measured[DEFAULT][metric], measured[NONE][metric]))
+            f"added_{metric}": list(map(operator.sub, measured[DEFAULT][metric], measured[NONE][metric], strict=True))
             for metric in TIMES
         }
         both = {f"{NONE}, {label}": measured[NONE], f"{DEFAULT}, {label}": {**measured[DEFAULT], **added}}

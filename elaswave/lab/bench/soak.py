@@ -132,7 +132,7 @@ _ELASTICITY = {"hang_s": 2, "hang_factor": 4, "collective_timeout_s": 40, "wait_
 _ELASTICITY |= {"heartbeat_s": 0.1, "suspicion_s": LEASE_S}
 
 
-def _inject_faults(job: "SoakJob", arguments: argparse.Namespace, rng: random.Random, counts: dict[str, int]) -> int:
+def _inject_faults(job: SoakJob, arguments: argparse.Namespace, rng: random.Random, counts: dict[str, int]) -> int:
     """Inject faults until the time is up, count them in `counts`, and return the pid of the worker that was spared."""
     seconds = 60 * arguments.minutes
     spared_pid = job.members[max(job.members)]

@@ -29,6 +29,11 @@ from elaswave.lab.bench.harness.result import (
 from elaswave.lab.policies import TITLES, WITH_DVFS
 from elaswave.lab.simulator.goodput import OURS
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare
+lazy from elaswave.lab.bench.harness.local_job import Starter
+lazy from elaswave.lab.bench.parts import mttr_contenders
+lazy from elaswave.lab.bench.parts import throughput_jobs as jobs
+lazy from elaswave.lab.bench.parts.throughput_emulated import emulate
+lazy from elaswave.lab.bench.workloads import fixed_time_layers
 
 if TYPE_CHECKING:  # needs torch
     from elaswave.lab.bench.parts.throughput_emulated import Emulated
@@ -123,11 +128,6 @@ def lead_over(result: Result, rival: str) -> str:
 
 def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
     """Time real jobs of every contender on these grids, and return their throughput in each phase."""
-    from elaswave.lab.bench.harness.local_job import Starter
-    from elaswave.lab.bench.parts import mttr_contenders
-    from elaswave.lab.bench.parts import throughput_jobs as jobs
-    from elaswave.lab.bench.workloads import fixed_time_layers
-
     config = {
         "schedule": str(schedule),
         "layer_s": fixed_time_layers.DEVICE_LAYER_S,
@@ -219,8 +219,6 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
     skipped = {"emulated": arguments.no_emulation, "paced": not arguments.pacing}
     for mode, cases, unit_s in (("emulated", EMULATED, 0.0), ("paced", PACED, UNIT_S)):
         for case in () if skipped[mode] else cases:
-            from elaswave.lab.bench.parts.throughput_emulated import emulate
-
             PROGRESS.report(f"{case}: {mode}")
             rows = emulate(case.grid, lost_ranks(case, 0), schedule, MACHINE, unit_s=unit_s)
             for name, row in rows.items():
@@ -242,7 +240,7 @@ def lost_ranks(case: LossCase, draw: int) -> tuple[int, ...]:
     return tuple(sorted(rng.choice(case.grid.ranks, case.lost, replace=False).tolist()))
 
 
-def pacing_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
+def pacing_targets(case: LossCase, rows: Mapping[str, Emulated]) -> Iterator[Target]:
     """Yield the target that a step takes as long on a wall clock as simulated.
 
     Policies for which the machine did not keep the pace are left out.
@@ -253,7 +251,7 @@ def pacing_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterator[T
         yield at_most(f"paced beside simulated, {case}, deviation, {count}", max(accepted), DEVIATION_GOAL)
 
 
-def emulation_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
+def emulation_targets(case: LossCase, rows: Mapping[str, Emulated]) -> Iterator[Target]:
     """Yield the targets that the pipeline takes as long as simulated, and that all policies get the same losses."""
     worst = max(row.deviation for row in rows.values())
     yield at_most(f"emulated beside simulated, {case}, all policies, deviation", worst, DEVIATION_GOAL)

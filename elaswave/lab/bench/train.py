@@ -33,7 +33,7 @@ MANAGER_TIMEOUT_S = 30
 LOOPBACK = "127.0.0.1"
 
 
-def program(name: str, config: "Config", folder: Path, **worker_options: Any) -> tuple[tuple[str, ...], dict[str, str]]:
+def program(name: str, config: Config, folder: Path, **worker_options: Any) -> tuple[tuple[str, ...], dict[str, str]]:
     """Return the module, arguments and environment variables of workers that run the program `name`.
 
     That is one of this module's programs, or "layers" to train the config with `elaswave.train`.

@@ -11,11 +11,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+lazy from rich.console import Console
+
 from elaswave.base.formatting import time_left
 from elaswave.base.spelling import did_you_mean
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
+lazy from elaswave.lab.bench.harness.result import PROGRESS, STOPPED, as_json, as_table, machine
+lazy from elaswave.lab.bench.harness.watchdog import watchdog
 
 if TYPE_CHECKING:
     from elaswave.lab.bench.harness.result import Result
@@ -57,11 +61,6 @@ def run(argv: Sequence[str]) -> int:
     # program has called this function.
     if missing_variables and sys.argv[1:] == ["bench", *argv]:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **missing_variables})
-    from rich.console import Console
-
-    from elaswave.lab.bench.harness.result import PROGRESS, as_json, as_table, machine
-    from elaswave.lab.bench.harness.watchdog import watchdog
-
     bench = importlib.import_module(f"elaswave.lab.bench.{command_line.bench}")
     options = _parse_options(command_line.bench, bench.add_arguments, command_line.rest)
     if hasattr(bench, "prepare_arguments"):  # first: a bench that can't begin has no duration to announce
@@ -91,13 +90,11 @@ def run(argv: Sequence[str]) -> int:
     return 0 if stopped_by is None else 128 + stopped_by
 
 
-def _partial_result(make_result: "Callable[[], Result] | None", name: str) -> "Result | None":
+def _partial_result(make_result: Callable[[], Result] | None, name: str) -> Result | None:
     """Return what was measured until the signal `name` stopped the bench, or None if that is too little to show."""
-    from elaswave.lab.bench.harness.result import STOPPED
-
     try:
         result = None if make_result is None else make_result()
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return None
     note = f"{STOPPED} {name}: figures and targets are of what was done by then"
     return replace(result, notes=[note, *result.notes]) if result and (result.contenders or result.targets) else None

@@ -7,7 +7,7 @@ they are large. What is read from the device is made up.
 import math
 import mmap
 import sys
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Hashable, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
@@ -125,7 +125,7 @@ class KernelRecorder(TorchDispatchMode):
         return False  # nothing is compiled, and torch's guard against that would double the time
 
     @contextmanager
-    def muted(self) -> Iterator[None]:
+    def muted(self) -> Generator[None]:
         """Keep the kernels, host calls and Python calls of this context out of the trace."""
         was_muted = self._is_muted
         self._is_muted = True

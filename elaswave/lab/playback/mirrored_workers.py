@@ -5,7 +5,7 @@ kernels of Triton.
 """
 
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace as changed
 from types import SimpleNamespace
@@ -87,7 +87,7 @@ class MirroredGroup(Group):
         return [note] * len(senders)
 
     @contextmanager
-    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Generator[Callable[[torch.Tensor], None]]:
         """Record a reduce-scatter of `x`, and yield a function for fetching its blocks that does nothing."""
         self._exchange("reduce_scatter", x)
         yield lambda out: None

@@ -4,7 +4,7 @@ A count is the same on every machine, however busy, which a measured time is not
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
@@ -32,7 +32,7 @@ def count_calls(trace: Trace) -> None:
 
 
 @contextmanager
-def uncounted() -> Iterator[None]:
+def uncounted() -> Generator[None]:
     """Suspend `count_calls` within this context, for Python code that a real job would not run in this way."""
     counter = sys.getprofile()
     sys.setprofile(None)

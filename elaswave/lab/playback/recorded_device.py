@@ -4,7 +4,7 @@
 """
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from types import ModuleType, SimpleNamespace
@@ -43,14 +43,14 @@ class Stream:
     def __exit__(self, *_: object) -> None:
         TRACE.stream = self._outer.pop()
 
-    def wait_stream(self, other: "Stream") -> None:
+    def wait_stream(self, other: Stream) -> None:
         """Record that this stream's next operation waits for all that is queued in `other` so far."""
         TRACE.order_after(self.number, TRACE.frontier(other.number))
 
-    def wait_event(self, event: "Event") -> None:
+    def wait_event(self, event: Event) -> None:
         TRACE.order_after(self.number, event.frontier)
 
-    def record_event(self, event: "Event | None" = None) -> "Event":
+    def record_event(self, event: Event | None = None) -> Event:
         event = event or Event()
         event.record(self)
         return event
@@ -92,13 +92,13 @@ class Event:
             self.synchronize()
         return True
 
-    def elapsed_time(self, _: "Event") -> float:
+    def elapsed_time(self, _: Event) -> float:
         """Return a millisecond, as a trace has no times."""
         return 1.0
 
 
 @contextmanager
-def polling() -> Iterator[None]:
+def polling() -> Generator[None]:
     """Record every query of an event in this context as a wait of the host."""
     Event.is_polled = True
     try:

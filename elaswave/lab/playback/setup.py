@@ -146,25 +146,25 @@ class Speeds:
     contention: float = option(0.08, "share by which kernels are slower beside an exchange")
     multiprocessors: float = option(132, "of a device, among which masked attention divides its heads")
 
-    def with_equal_attention(self) -> "Speeds":
+    def with_equal_attention(self) -> Speeds:
         """Return these speeds with deterministic attention as fast as the usual kernel, as if determinism were free."""
         backward_flops = self.attention_backward_flops
         return replace(self, deterministic_flops=self.attention_flops, deterministic_backward_flops=backward_flops)
 
-    def with_flash_attention_3(self) -> "Speeds":
+    def with_flash_attention_3(self) -> Speeds:
         """Return these speeds with the published FLOP/s of deterministic FlashAttention-3, forward and backward."""
         return replace(self, deterministic_flops=660e12, deterministic_backward_flops=474e12)
 
-    def with_attention_of(self, other: "Speeds") -> "Speeds":
+    def with_attention_of(self, other: Speeds) -> Speeds:
         """Return these speeds with the deterministic attention of others."""
         backward_flops = other.deterministic_backward_flops
         return replace(self, deterministic_flops=other.deterministic_flops, deterministic_backward_flops=backward_flops)
 
-    def with_pcie_4(self) -> "Speeds":
+    def with_pcie_4(self) -> Speeds:
         """Return these speeds with the bytes per second that PCIe 4 reaches between device and host."""
         return replace(self, pcie=22e9)
 
-    def with_slow_host(self) -> "Speeds":
+    def with_slow_host(self) -> Speeds:
         """Return these speeds with a slow CPU's seconds per kernel launch, torch call and Python call."""
         return replace(self, launch_s=15e-6, call_s=8e-6, python_s=SLOW_PYTHON_S)
 

@@ -9,6 +9,7 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from elaswave.base.patches import Patch
 from elaswave.launch.agent.program import Program
 from elaswave.launch.agent.started_script import PYTHON
+lazy from elaswave.launch.agent.local_agent import ElasticAgent
 
 TORCHRUN_AGENT = Patch(
     name="torchrun-agent",
@@ -44,6 +45,4 @@ def make_agent(spec: WorkerSpec, *args: Any, **kwargs: Any) -> LocalElasticAgent
         spec.entrypoint, *options = PYTHON
         spec.args = (*options, *spec.args)
     program = Program([str(word) for word in (spec.entrypoint, *spec.args)])
-    from elaswave.launch.agent.local_agent import ElasticAgent
-
     return ElasticAgent(program, spec, *args, **kwargs)

@@ -26,10 +26,13 @@ import sys
 import threading
 import typing
 import weakref
-from collections.abc import Iterator, KeysView, Mapping, Sequence
+from collections.abc import Generator, KeysView, Mapping, Sequence
 from pathlib import Path
 from types import CodeType
 from typing import Any, ClassVar, NoReturn
+
+lazy import numpy
+lazy import torch
 
 from elaswave.base.child_process import ChildProcess
 from elaswave.base.fork_channel import receive_message, send_message
@@ -153,8 +156,6 @@ def keep_unions_as_written() -> None:
 
 def has_used_accelerator() -> bool:
     """Return whether an import has initialized an accelerator, which would then fail in forked processes."""
-    import torch
-
     process = os.fork()
     if process == 0:
         # torch can tell this only in a forked child, which answers by its exit status.
@@ -208,9 +209,6 @@ def become_worker(
         descriptors: the files for stdin, stdout and stderr; these descriptors are closed afterwards.
         agent: the pid of the agent, with which the worker is to die.
     """
-    import numpy
-    import torch
-
     os.setsid()
     for number, handler in SIGNAL_HANDLERS.items():
         signal.signal(number, handler)
@@ -396,7 +394,7 @@ class ForkServerLoop:
 
 
 @contextlib.contextmanager
-def _until_agent_ends() -> Iterator[None]:
+def _until_agent_ends() -> Generator[None]:
     """End this process, without a message, when the connection to the agent breaks."""
     try:
         yield
@@ -529,7 +527,7 @@ class ForkServer:
             with adopting():
                 send_message(self._socket, request, [stdin, stdout, stderr])
                 pid = receive_message(self._socket)[0]["pid"]
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             self.stop()
             self._start()
             return None
@@ -552,7 +550,7 @@ def _can_serve(environment: Mapping[str, str]) -> bool:
 
 
 @contextlib.contextmanager
-def adopting() -> Iterator[None]:
+def adopting() -> Generator[None]:
     """Make descendants of this process its children if their parent ends within this context."""
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

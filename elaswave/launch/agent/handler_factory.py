@@ -23,12 +23,20 @@ from elaswave.launch import bootstrap
 from elaswave.launch.agent import torchrun_flags
 from elaswave.launch.agent.rendezvous import ElasticRendezvous
 from elaswave.launch.agent.torchrun_flags import TorchrunFlags
+lazy from elaswave.config.given import launcher_overrides
+lazy from elaswave.config.loading import check_overrides
+lazy from elaswave.control.protocol.secret import variables_on_one_machine
+lazy from elaswave.control.service.tcp import is_this_host
+lazy from elaswave.launch.agent import agent_factory, torch_contract
+lazy from elaswave.launch.command import COMMAND_VARIABLE, Command, program_words
+lazy from elaswave.launch.launch_settings import RANKS_PENDING, are_loopback, elasticity_of
+lazy from elaswave.run.telling import is_followed
 
 if TYPE_CHECKING:
     from elaswave.config import Elasticity
 
 
-def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
+def create_handler(params: RendezvousParameters) -> ElasticRendezvous:
     """Return the rendezvous handler for `torchrun --rdzv-backend=elaswave`, and replace torchrun's agent by ours.
 
     All settings are checked first, before any process is started. If the installed torch doesn't let its agent be
@@ -36,14 +44,6 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     """
     _show_our_errors_plainly()
     require_linux()
-    from elaswave.config.given import launcher_overrides
-    from elaswave.config.loading import check_overrides
-    from elaswave.control.protocol.secret import variables_on_one_machine
-    from elaswave.launch.agent import torch_contract
-    from elaswave.launch.command import COMMAND_VARIABLE, Command, program_words
-    from elaswave.launch.launch_settings import RANKS_PENDING, are_loopback
-    from elaswave.run.telling import is_followed
-
     end_as_first_process()
     raise_open_files_limit()  # before any process starts: a script's own store has a connection to every rank
     if is_followed():
@@ -68,8 +68,6 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         agent_log.warning("the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
     problems = torch_contract.problems()
     if not problems:
-        from elaswave.launch.agent import agent_factory
-
         os.environ.pop(bootstrap.SUPERVISE, None)
         if params.max_nodes > 1 and not handler.has_parent_launcher:  # `elaswave run` has one node, whatever it allows
             os.environ[RANKS_PENDING] = "1"
@@ -91,8 +89,6 @@ def _explain_master(host: str, port: int, node_rank: int) -> None:
 
     Also warn a first node whose host lacks that address: torchrun's own first node would listen on all interfaces.
     """
-    from elaswave.control.service.tcp import is_this_host
-
     agent_log.info("--master-addr and --node-rank do apply: the nodes meet at %s, port %d", host, port)
     if node_rank == 0 and not is_this_host(host):
         agent_log.warning(
@@ -102,13 +98,11 @@ def _explain_master(host: str, port: int, node_rank: int) -> None:
         )
 
 
-def _settings_of(params: RendezvousParameters, flags: TorchrunFlags) -> "Elasticity":
+def _settings_of(params: RendezvousParameters, flags: TorchrunFlags) -> Elasticity:
     """Return the agent's elasticity settings from `--rdzv-conf`, the environment and the built-in trainer's config.
 
     torchrun's own timeouts replace defaults that are shorter.
     """
-    from elaswave.launch.launch_settings import elasticity_of
-
     module_words = flags.script_words if flags.module and "PYTHON_EXEC" not in os.environ else []
     settings = elasticity_of(params.config, os.environ, module_words)
     timeouts = torchrun_flags.longer_timeouts(flags, settings, os.environ)

@@ -67,7 +67,7 @@ def _as_announced(host: str) -> str:
     """
     try:
         address = ipaddress.ip_address(socket.getaddrinfo(host, None)[0][4][0])  # the first result's IP address
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return host  # listening there will fail later, with a better error
     if address.is_unspecified:
         return ""

@@ -9,7 +9,7 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -323,7 +323,7 @@ class ElasticAgent(LocalElasticAgent):
 
 
 @contextlib.contextmanager
-def _keeping_sighup_ignored() -> Iterator[None]:
+def _keeping_sighup_ignored() -> Generator[None]:
     """Go on ignoring SIGHUP if `nohup` has asked for that, although torch sets its handlers while it starts workers."""
     is_ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     if is_ignored and TORCH_SIGNALS in os.environ:

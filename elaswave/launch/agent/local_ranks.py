@@ -3,7 +3,6 @@
 Nothing is decided here: `local_workers` and `restart_coordinator` say which rank gets a new process, and when.
 """
 
-import inspect
 import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import get_sub
 
 from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
+from elaswave.base.foreign_code import signature_of
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.launch import write_sandbox
@@ -63,7 +63,7 @@ class LocalRanks:
         error_printer: shows each error of the script once.
     """
 
-    def __init__(self, context: SubprocessContext, program: Program, service: "NodeService") -> None:
+    def __init__(self, context: SubprocessContext, program: Program, service: NodeService) -> None:
         """Take over the worker processes that torchrun has started on this node, and expect each to join the job."""
         self.service = service
         self.error_printer = ErrorPrinter()
@@ -151,7 +151,7 @@ class LocalRanks:
         if environment.get(ERROR_FILE):
             environment[ERROR_FILE] = destination.error_file
         options: dict[str, Any] = {}
-        if "numa_options" in inspect.signature(get_subprocess_handler).parameters:  # torch 2.9 and newer
+        if "numa_options" in signature_of(get_subprocess_handler).parameters:  # torch 2.9 and newer
             options["numa_options"] = getattr(self._context, "_numa_options", None)
         process = WorkerProcess(
             self._program,

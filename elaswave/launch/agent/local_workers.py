@@ -51,7 +51,7 @@ class LocalWorkers:
         self,
         context: SubprocessContext,
         program: Program,
-        service: "NodeService",
+        service: NodeService,
         *,
         max_restarts: int,
         spares: int,
@@ -363,7 +363,7 @@ class LocalWorkers:
                 rank.failed_setups = 0
                 rank.restart_at_s = SYSTEM.monotonic()
 
-    def restart_all(self, service: "NodeService") -> None:
+    def restart_all(self, service: NodeService) -> None:
         """Schedule new processes for all active ranks, after this node has joined a job anew with this `service`.
 
         A node does so after it was fenced, or to fall back together with the other nodes.

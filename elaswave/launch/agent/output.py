@@ -95,7 +95,7 @@ class WorkerLogs:
                 tail.stop()
 
 
-def _tails_of(context: SubprocessContext) -> "list[tail_log.TailLog]":
+def _tails_of(context: SubprocessContext) -> list[tail_log.TailLog]:
     """Return torch's own log tails, which it keeps in a list, or before torch 2.11 in one attribute per stream."""
     tails = getattr(context, "_tail_logs", None)
     if tails is None:

@@ -14,6 +14,8 @@ from torch.distributed.elastic.rendezvous.api import (
     RendezvousParameters,
     RendezvousStoreInfo,
 )
+lazy from torch.distributed import is_nccl_available
+lazy from torch.distributed.run import determine_local_world_size
 
 from elaswave.base import patient_reads
 from elaswave.base.clock import Deadline
@@ -25,12 +27,19 @@ from elaswave.launch.agent.output import MonitorProcess
 from elaswave.launch.agent.torchrun_flags import TorchrunFlags
 from elaswave.launch.worker.arrival import WORKERS
 from elaswave.run import run_folder
+lazy from elaswave.control.detector import Timeouts
+lazy from elaswave.control.protocol.secret import job_secret
+lazy from elaswave.control.protocol.tls import Tls
+lazy from elaswave.control.service.node import NodeService
+lazy from elaswave.launch.agent import link_address
+lazy from elaswave.launch.launch_settings import GRACE_VARIABLE, are_loopback, free_port, variables_for_workers
+lazy from elaswave.run.event_files import JsonlSink
+lazy from elaswave.run.events import Recorder
 
 if TYPE_CHECKING:
     from torch.distributed import Store
 
     from elaswave.config import Elasticity
-    from elaswave.control.service.node import NodeService
 
 WORKERS_PER_NODE = "ELASWAVE_WORKERS_PER_NODE"  # workers of this node, where torchrun's command line does not tell
 POLL_S = 0.2
@@ -48,10 +57,8 @@ class ElasticRendezvous(RendezvousHandler):
         has_parent_launcher: another process of ElasWave runs this agent, and tells the user about signals.
     """
 
-    def __init__(self, params: RendezvousParameters, settings: "Elasticity", flags: TorchrunFlags) -> None:
+    def __init__(self, params: RendezvousParameters, settings: Elasticity, flags: TorchrunFlags) -> None:
         """Work out from torchrun's options where the nodes meet; nothing connects before `next_rendezvous`."""
-        from elaswave.run.event_files import JsonlSink
-
         self.settings = settings
         self.meeting = torchrun_flags.meeting_of(params.endpoint, flags, params.min_nodes, params.max_nodes)
         self.seeds = self.meeting.seeds
@@ -89,7 +96,7 @@ class ElasticRendezvous(RendezvousHandler):
     def num_nodes_waiting(self) -> int:
         return 0  # any other value makes torchrun restart all local workers
 
-    def node(self) -> "NodeService":
+    def node(self) -> NodeService:
         """Return the node's service; raise LaunchError before `next_rendezvous` has started it."""
         if self._service is None:
             raise LaunchError("the node's service is not running")
@@ -97,8 +104,6 @@ class ElasticRendezvous(RendezvousHandler):
 
     def next_rendezvous(self) -> RendezvousInfo:
         """Start the node's service, find the job, and set the workers' environment, with their ranks at the start."""
-        from elaswave.launch.launch_settings import free_port
-
         if self._service is None:
             self.enter_job()
         elif self.is_supervised:
@@ -112,13 +117,11 @@ class ElasticRendezvous(RendezvousHandler):
         store = RendezvousStoreInfo("127.0.0.1", free_port())  # for a script that creates its own process group
         return RendezvousInfo(cast("Store", ExitBarrier(self)), index, size, store)
 
-    def enter_job(self) -> "NodeService":
+    def enter_job(self) -> NodeService:
         """Join the job or create it, and return the node's new service.
 
         A node that was in the job before only joins. Returns early if this node leaves.
         """
-        from elaswave.launch.launch_settings import variables_for_workers
-
         self._stop_service()
         former_peers = [] if self._service is None else self._service.peers
         service = self._make_service(former_peers)
@@ -138,14 +141,14 @@ class ElasticRendezvous(RendezvousHandler):
         os.environ[bootstrap.PARENT_PID] = str(os.getpid())
         return service
 
-    def enter_new_job(self) -> "NodeService":
+    def enter_new_job(self) -> NodeService:
         """Create or join another job in the same run folder, as all nodes do after their job has ended."""
         self._stop_service()
         self._service = None
         self._known_folder = run_folder.current_run_folder()
         return self.enter_job()
 
-    def _await_admission(self, service: "NodeService") -> bool:
+    def _await_admission(self, service: NodeService) -> bool:
         """Wait until the job admits this node; return False if the node is told to leave before.
 
         The service's search for the job has a time limit, and raises when that is over.
@@ -182,18 +185,11 @@ class ElasticRendezvous(RendezvousHandler):
             self._program_name or self.get_run_id(), started, os.environ
         )
 
-    def _make_service(self, former_peers: list[tuple[str, int]]) -> "NodeService":
+    def _make_service(self, former_peers: list[tuple[str, int]]) -> NodeService:
         """Build this node's service of the control plane from the settings, without starting it.
 
         `former_peers` are the addresses of the nodes that it knew, if it was in the job before.
         """
-        from elaswave.control.detector import Timeouts
-        from elaswave.control.protocol.secret import job_secret
-        from elaswave.control.protocol.tls import Tls
-        from elaswave.control.service.node import NodeService
-        from elaswave.launch.launch_settings import GRACE_VARIABLE
-        from elaswave.run.events import Recorder
-
         timeouts = Timeouts.from_settings(self.settings)
         if os.environ.get(GRACE_VARIABLE) or self.max_nodes == 1:  # a single-node job has no other primary
             timeouts = dataclasses.replace(
@@ -226,8 +222,6 @@ class ElasticRendezvous(RendezvousHandler):
 
         Only ElasWave's own agent tells this handler; otherwise a variable or torchrun's flag gives it.
         """
-        from torch.distributed.run import determine_local_world_size
-
         workers = self.local_world_size or os.environ.get(WORKERS_PER_NODE) or self.flags.nproc_per_node
         if not workers:
             raise LaunchError(f"cannot determine the number of workers of this node; set {WORKERS_PER_NODE}")
@@ -235,11 +229,6 @@ class ElasticRendezvous(RendezvousHandler):
 
     def _bind_address(self) -> str:
         """Choose the address at which this node and its workers listen, and print any warnings about that choice."""
-        from torch.distributed import is_nccl_available
-
-        from elaswave.launch.agent import link_address
-        from elaswave.launch.launch_settings import are_loopback
-
         bind = self.settings.bind if "bind" in self.settings.model_fields_set else ""
         local_addr = self._params.local_addr or ""
         if self.max_nodes == 1 or are_loopback(self.seeds):

@@ -51,6 +51,9 @@ from elaswave.launch.worker.original_modules import OriginalModules
 from elaswave.launch.worker.script_facts import FACTS_VARIABLE, ScriptFacts, facts_about, original_of
 from elaswave.launch.worker.unused_settings import script_arguments
 from elaswave.run.telling import is_followed
+lazy from elaswave.launch.restarts.agent import stored_record
+lazy from elaswave.launch.unedited import hooks
+lazy from elaswave.launch.write_sandbox.entry import sandbox_if_late
 
 PYTHON = (sys.executable, "-u")
 SANDBOX_ENTRY = "elaswave.launch.write_sandbox.entry"
@@ -132,8 +135,6 @@ class StartedScript:
 
         It is made at its first use, when the run folder is known, and the fork server has been forked.
         """
-        from elaswave.launch.restarts.agent import stored_record
-
         if self._board is None:
             self._board = SharedProgress.create()
             self._board.reset(stored_record.first_record(self.words))
@@ -297,7 +298,7 @@ class _ImportScanner:
             return
         try:
             spec = PathFinder.find_spec(root, self._paths)
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             return
         if spec is None:
             return
@@ -339,7 +340,7 @@ class _ImportScanner:
             return
         try:
             statements = ast.parse(text).body
-        except (SyntaxError, ValueError, RecursionError):
+        except SyntaxError, ValueError, RecursionError:
             return
         for statement in statements:
             self._read_statement(statement, package)
@@ -434,8 +435,6 @@ def _prepare_config(words: Sequence[str], *, needs_sandbox: bool) -> None:
     the config names code of the user's: what ElasWave itself does at the start is safe to repeat.
     """
     if needs_sandbox:
-        from elaswave.launch.write_sandbox.entry import sandbox_if_late
-
         sandbox_if_late()
     else:
         arrival.hide_output_if_late()
@@ -449,8 +448,6 @@ def _prepare_script(words: Sequence[str], facts: ScriptFacts | None) -> None:
     A process that repeats what other workers have done enters the write sandbox first. A script that doesn't import
     elaswave gets the hooks that make it elastic.
     """
-    from elaswave.launch.unedited import hooks
-
     hooks.enter_sandbox_and_trial(words)
     _set_arguments(words)
     if facts is not None:

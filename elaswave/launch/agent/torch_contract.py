@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.foreign_code import resolve
+from elaswave.base.foreign_code import resolve, signature_of
 from elaswave.base.internals import TORCHRUN_INTERNALS
 from elaswave.base.releases import TORCH, release_of
 
@@ -83,7 +83,7 @@ def _check(requirement: Requirement) -> str | None:
     attribute: Any = next(iter(resolve(f"{requirement.module}:{requirement.path}")), None)
     if attribute is None:
         return f"{where} is gone"
-    parameters = inspect.signature(attribute).parameters if requirement.parameters else {}
+    parameters = signature_of(attribute).parameters if requirement.parameters else {}
     if missing := [name for name in requirement.parameters if name not in parameters]:
         return f"{where} no longer takes {', '.join(missing)}"
     names = _names_used(inspect.unwrap(attribute).__code__) if requirement.source else set()

@@ -37,7 +37,7 @@ def target_of(path: str) -> Path | None:
             can_be_created = os.path.basename(path) and os.path.isdir(os.path.dirname(path) or ".")
             return target if can_be_created and not target.is_symlink() else None
         return target if target.is_file() and target.samefile(path) and os.access(path, os.W_OK) else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

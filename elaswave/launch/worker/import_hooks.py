@@ -5,7 +5,7 @@ import ctypes
 import importlib.abc
 import importlib.util
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -58,7 +58,7 @@ class AfterImport(importlib.abc.MetaPathFinder):
         return spec
 
     @contextlib.contextmanager
-    def _busy(self) -> Iterator[None]:
+    def _busy(self) -> Generator[None]:
         """Mark an import or a callback as under way, so that further callbacks wait and see no half-imported module."""
         self._busy_count += 1
         try:

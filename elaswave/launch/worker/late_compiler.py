@@ -12,6 +12,8 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
+lazy import torch
+
 from elaswave.base.patches import Patch
 from elaswave.launch.worker.import_hooks import AfterImport
 
@@ -85,8 +87,6 @@ def _bypassing_step(step: Callable[..., Any], wrapper: Callable[..., Any]) -> Ca
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         if COMPILER in sys.modules:
             return wrapper(self, *args, **kwargs)
-        import torch
-
         with torch.set_grad_enabled(self.defaults["differentiable"]):
             return step(self, *args, **kwargs)
 

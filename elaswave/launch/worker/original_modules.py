@@ -54,7 +54,7 @@ class OriginalModules:
             if path not in self._texts:
                 with self._store.open("ab", buffering=0) as store:
                     store.write(json.dumps([path, text]).encode() + b"\n")
-        except (OSError, SyntaxError, ValueError):  # Python reports it; or the agent has ended
+        except OSError, SyntaxError, ValueError:  # Python reports it; or the agent has ended
             return None
         original = self._texts.get(path, text)
         return None if original == text else original

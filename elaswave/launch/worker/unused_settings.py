@@ -49,7 +49,7 @@ class WatchedArguments(list[str]):
     def _note_and_call(name: Any) -> Any:
         """Return a version of the list's method `name` that first notes that the arguments were read."""
 
-        def method(self: "WatchedArguments", *arguments: Any) -> Any:
+        def method(self: WatchedArguments, *arguments: Any) -> Any:
             self.were_read = True
             return getattr(list, name)(self, *arguments)
 

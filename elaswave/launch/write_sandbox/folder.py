@@ -12,7 +12,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Self
@@ -43,7 +43,7 @@ def compiler_caches(environ: Mapping[str, str]) -> list[str]:
     caches = environ.get("XDG_CACHE_HOME") or f"{home}/.cache"
     try:
         user = re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
-    except (KeyError, OSError):
+    except KeyError, OSError:
         user = f"uid_{os.getuid()}"
     hugging_face = environ.get("HF_HOME") or f"{caches}/huggingface"
     hub = environ.get("HF_HUB_CACHE") or environ.get("HUGGINGFACE_HUB_CACHE") or f"{hugging_face}/hub"
@@ -247,7 +247,7 @@ def files_in(folder: Path) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def outside_of_sandbox() -> Iterator[None]:
+def outside_of_sandbox() -> Generator[None]:
     """Exempt this thread, and no other, from the write sandbox in this context.
 
     That is needed to change the sandbox's own folder, which it protects, as from `rm -r /tmp/*`.

@@ -4,7 +4,7 @@ import contextlib
 import errno
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from functools import cache, wraps
 from pathlib import Path
 from typing import Any
@@ -116,7 +116,7 @@ def end() -> None:
 
 
 @contextlib.contextmanager
-def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
+def for_whole_job(job_paths: Sequence[str]) -> Generator[dict[str, str]]:
     """Create one write sandbox for all processes of a dry run, and yield the variables that put programs into it.
 
     The programs create no real file, and must end within this context. `job_paths` are prefixes of the paths that stay

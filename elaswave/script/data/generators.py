@@ -13,7 +13,7 @@ The seeds that the script has given them enter the job's seed, which a resumed r
 
 import hashlib
 import random
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from inspect import CO_OPTIMIZED
 from typing import Any
@@ -58,7 +58,7 @@ class OwnGenerators:
             rng_resharding.seed(generator, key_of(*position, key))
 
     @contextmanager
-    def seeded(self, *position: int) -> Iterator[None]:
+    def seeded(self, *position: int) -> Generator[None]:
         """Seed the generators by a position within this context, and give them their states back afterwards."""
         with restoring(self.keys):
             self.seed(*position)

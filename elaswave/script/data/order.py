@@ -7,7 +7,7 @@ that a framework divides finds no process group, so that it can't divide the dat
 import itertools
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Self
@@ -80,7 +80,7 @@ class Order:
         self._ends = ends or []
 
     @classmethod
-    def drawn(cls, loader: Any, seed: int, epoch: int, *, is_of_rank: bool = False) -> "Self | LongOrder":
+    def drawn(cls, loader: Any, seed: int, epoch: int, *, is_of_rank: bool = False) -> Self | LongOrder:
         """Draw an epoch's order from a loader's sampler. It is a `LongOrder` if it is too long to be listed whole."""
         reader = SamplerReader(loader, seed, epoch, is_of_rank=is_of_rank)
         if (permuted := reader.permuted()) is not None:
@@ -131,7 +131,7 @@ class Order:
 class LongOrder(Order):
     """An epoch of which only the batches around the present step are in memory."""
 
-    def __init__(self, reader: "SamplerReader", first_batches: list[Any]) -> None:
+    def __init__(self, reader: SamplerReader, first_batches: list[Any]) -> None:
         """Hold a sliding window of an epoch's batches of indices, for a sampler that is endless or too long to list."""
         super().__init__(reader.epoch, PackedBatches.of([]), first_batches[:1] + first_batches[-1:])
         self._reader = reader
@@ -236,7 +236,7 @@ class SamplerReader:
         return batches
 
     @contextmanager
-    def _sampler_rng_states(self) -> Iterator[None]:
+    def _sampler_rng_states(self) -> Generator[None]:
         """Give the generators the states that the sampler has left them in, and restore the present ones afterwards."""
         with restoring(self._generators), self._place():
             for generator, state in zip(self._generators, self._states, strict=True):
@@ -245,7 +245,7 @@ class SamplerReader:
 
 
 @contextmanager
-def _without_ranks() -> Iterator[None]:
+def _without_ranks() -> Generator[None]:
     """Hide the process group from this thread within the context, as the job distributes the batches."""
     if not _may_show_ranks():
         yield
@@ -294,7 +294,7 @@ def length_of(thing: Any) -> int | None:
     """Return the length of a sampler or other iterable, or None if it has none."""
     try:
         return len(thing) if isinstance(thing, Sized) else None
-    except (TypeError, NotImplementedError):  # a batch sampler has `__len__`, whatever its sampler has
+    except TypeError, NotImplementedError:  # a batch sampler has `__len__`, whatever its sampler has
         return None
     except OverflowError:
         return 1 << 62  # the length is too large for `len`, so any huge number serves

@@ -2,7 +2,7 @@
 
 import itertools
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -85,7 +85,7 @@ class IteratedLoader(IterableDataset):
 
 
 @contextmanager
-def _starting_processes(loader: DataLoader) -> Iterator[None]:
+def _starting_processes(loader: DataLoader) -> Generator[None]:
     """Let a loader start new processes in this context, which end with its iterator or with this worker."""
     settings = vars(loader)
     if not settings.get("num_workers"):

@@ -75,7 +75,7 @@ class LaneProgress(NamedTuple):
     passes: int
     batches: int
 
-    def lags_behind(self, lead: "LaneProgress") -> bool:
+    def lags_behind(self, lead: LaneProgress) -> bool:
         """Return whether this lane (group of a stream's shards) is behind `lead` by more than equal sizes explain.
 
         `lead` is where another lane has begun a new pass over its shards. Lanes of equal size may differ by one batch.

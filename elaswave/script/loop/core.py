@@ -1,7 +1,7 @@
 """The lowest layer of a loop: what all its parts share, and where this worker is."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
@@ -161,7 +161,7 @@ class LoopCore:
         return self.member.is_exact or self.member.device == CPU
 
     @contextmanager
-    def opening(self, number: int) -> Iterator[None]:
+    def opening(self, number: int) -> Generator[None]:
         """Record within the context that the script is working on the batch with this number in its step."""
         self.status.open_batch = number
         try:

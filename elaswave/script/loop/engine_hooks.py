@@ -3,7 +3,7 @@
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 
@@ -14,8 +14,6 @@ from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.script.loop.steps.step_state import StepState
 from elaswave.state.numerics.digests import Digests
-
-Result = TypeVar("Result")
 
 
 class SideReport(NamedTuple):
@@ -124,7 +122,7 @@ class EngineHooks(Engine):
         `is_abandoned`: that code will run again, as the step will.
         """
 
-    def compute_together(self, work: Callable[[], Result]) -> Result:
+    def compute_together[Result](self, work: Callable[[], Result]) -> Result:
         """Run a forward pass that all workers do alike, and that has no other effect; it survives a failure."""
         return work()
 

@@ -67,7 +67,7 @@ class LoopKind:
         """The number of batches between two calls of a framework's hooks; 0 if no framework drives the loop."""
         return self.data_ranks if self.is_of_framework else 0
 
-    def for_loader(self, loader: Any) -> "LoopKind":
+    def for_loader(self, loader: Any) -> LoopKind:
         """Return the kind of a loop over a loader: this one for the adapter's loader, and else that of `job.steps`."""
         return self if loader is self.loader else LoopKind()
 
@@ -84,7 +84,7 @@ class LoopKind:
         """Return the loader whose order the data has by the framework's rules; None if it has the script's own."""
         return self.reordered(seed) if self.reordered else None
 
-    def dataset_epoch_in(self, epoch: int, batches: "Batches") -> int | None:
+    def dataset_epoch_in(self, epoch: int, batches: Batches) -> int | None:
         """Return what the data set's `set_epoch` gets for an epoch, or None for no call.
 
         In a loop of the script's own, only a stream is told its pass, which the script can't see.

@@ -1,6 +1,6 @@
 """The place of a worker in the loops of its script: the value that the parts of a loop share."""
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -93,7 +93,7 @@ class LoopStatus:
         self.open_batch: int | None = None
 
     @contextmanager
-    def computing(self) -> Iterator[None]:
+    def computing(self) -> Generator[None]:
         """Record that the script is in the loop over a step's batches."""
         self.stage = Stage.BATCHES
         try:

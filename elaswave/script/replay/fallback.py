@@ -49,7 +49,7 @@ CANNOT_RESTART = (
 class Fallback:
     """Handles a failed replay in one training, by ending this process so that a new one replays in another mode."""
 
-    watching: ClassVar["Fallback | None"] = None  # the one that handles uncaught errors
+    watching: ClassVar[Fallback | None] = None  # the one that handles uncaught errors
 
     def __init__(
         self, member: Member, workers: ActiveWorkers, replay: Replay, has_open_step: Callable[[], bool]

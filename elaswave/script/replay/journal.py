@@ -37,7 +37,7 @@ class Skip(NamedTuple):
     data: bytes
 
     @classmethod
-    def of(cls, first: int, stop: int, content: Any) -> "Skip":
+    def of(cls, first: int, stop: int, content: Any) -> Skip:
         return cls(first, stop, _compress([_ENCODER.encode(content).encode()]))
 
     @property

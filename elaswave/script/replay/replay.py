@@ -2,7 +2,7 @@
 
 import json
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
 from typing import Any, NamedTuple, Protocol
@@ -229,7 +229,7 @@ class Replay:
         write_sandbox.file_history.begin_training(self._training_index)
 
     @contextmanager
-    def unrecorded(self) -> Iterator[None]:
+    def unrecorded(self) -> Generator[None]:
         """Record no events and no numbers within the block.
 
         This is for work of the members that a new worker doesn't repeat, or does in another way.

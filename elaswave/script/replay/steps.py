@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import cached_property
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.utils._pytree import tree_map
@@ -30,8 +30,8 @@ from elaswave.script.replay.verification import Verification
 from elaswave.state import rng_resharding
 from elaswave.state.placeholders import is_sharded
 
-Step = TypeVar("Step")
-Offer = Callable[[int, range, bool], Iterator[Step]]  # gets a step's epoch, its batches, and whether it ends that epoch
+type Offer[Step] = Callable[[int, range, bool], Iterator[Step]]
+"""Gets a step's epoch, its batches, and whether it ends that epoch."""
 
 GROWTH = 8  # the most that gradients, their sums and an optimizer usually add, as a multiple of the trained weights
 
@@ -61,7 +61,7 @@ class ReplayedSteps:
         self.has_entered = False  # the journal has the beginning of the present loop
         self._num_steps = 0  # replayed steps that `report` has not recorded yet
 
-    def offer_steps(self, last_done: int | None, offer: Offer[Step]) -> Generator[Step, None, bool]:
+    def offer_steps[Step](self, last_done: int | None, offer: Offer[Step]) -> Generator[Step, None, bool]:
         """Yield a loop's recorded steps to the script for a replay; return whether it then trains on in that loop.
 
         `last_done`: the step of a checkpoint that the script has loaded itself, counted within the loop if negative.
@@ -179,7 +179,7 @@ class ReplayedSteps:
             and beginning["epoch"] == loop.data.request.first_epoch
         )
 
-    def _offer(self, recorded: Sequence[Any], offer: Offer[Step]) -> Iterator[Step]:
+    def _offer[Step](self, recorded: Sequence[Any], offer: Offer[Step]) -> Iterator[Step]:
         """Move the loop to the step whose event has the `recorded` values, and let `offer` yield it."""
         loop = self._loop
         number, epoch, start, stop, ends_epoch, size, *of_ranks = recorded

@@ -1,6 +1,6 @@
 """What one training knows of the script's own variables and objects."""
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
@@ -268,7 +268,7 @@ class Script:
         return self._before_batch is not None or self._before_iteration is not None
 
     @contextmanager
-    def lasting(self) -> Iterator[None]:
+    def lasting(self) -> Generator[None]:
         """Exempt the changes in this context from the undo of the present batch; its other changes are still undone."""
         if self._before_batch is None:
             yield

@@ -352,7 +352,7 @@ def _checksum_of(array: np.ndarray) -> int:
 def _is_readable(file: Any) -> bool:
     try:
         return file.readable()
-    except (ValueError, OSError):  # it is closed
+    except ValueError, OSError:  # it is closed
         return False
 
 

@@ -1,6 +1,6 @@
 """Records what hooks change in the script's variables, so that a late batch sees the values of its own round."""
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -54,7 +54,7 @@ class Timeline:
             track.part.write(track.values[number])
 
     @contextmanager
-    def in_round(self, number: int) -> Iterator[None]:
+    def in_round(self, number: int) -> Generator[None]:
         """Show a batch the values of its round. A variable that the batch changes, too, keeps that change."""
         self.show(number)
         yield

@@ -424,6 +424,6 @@ def _remove_new_attributes(reached: Reached, now: dict[str, Any]) -> list[str]:
 
 def _differ(before: Any, now: Any) -> bool:
     """Return whether two lists or dicts differ in their length, or in the identity of a key or an entry."""
-    if len(before) != len(now) or any(map(is_not, before, now)):
+    if len(before) != len(now) or any(map(is_not, before, now, strict=True)):
         return True
-    return isinstance(before, dict) and any(map(is_not, before.values(), now.values()))
+    return isinstance(before, dict) and any(map(is_not, before.values(), now.values(), strict=True))

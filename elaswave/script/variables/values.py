@@ -188,7 +188,7 @@ def _digest_of_entries(entries: Any) -> int | None:
     try:
         # Version 2 of the format has no back references, so the bytes don't depend on which objects are shared.
         return short_digest(marshal.dumps([len(listed), listed[:: 1 + len(listed) // ENTRIES_MAX]], 2))
-    except (ValueError, BufferError):
+    except ValueError, BufferError:
         return None
 
 
@@ -217,7 +217,7 @@ def _digest_of_optimizer(optimizer: Optimizer, read_max: int, left_out: Collecti
         if state.keys() == {"state", "param_groups"} and id(getattr(optimizer, "state", optimizer)) in left_out:
             return UNKNOWN
         skeleton = states.pack(state, tensors)
-    except (ConfigError, AttributeError):
+    except ConfigError, AttributeError:
         return UNKNOWN
     return _digest_of_packed(skeleton, tensors, read_max) if all(map(is_plain, tensors)) else UNKNOWN
 

@@ -2,7 +2,7 @@
 
 import io
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
@@ -36,7 +36,7 @@ def check_archive(file: IO[bytes]) -> None:
 
 
 @contextmanager
-def reading(path: Path, key: str = "checkpoint") -> Iterator[None]:
+def reading(path: Path, key: str = "checkpoint") -> Generator[None]:
     """Turn any error in this block into a ConfigError that says that a checkpoint or its file can't be read."""
     try:
         yield

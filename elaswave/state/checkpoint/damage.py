@@ -10,6 +10,8 @@ from elaswave.config import LOOP_MODEL_NAME
 from elaswave.state.checkpoint import folders, remote
 from elaswave.state.checkpoint.archives import check_file, check_pieces
 from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE
+lazy from elaswave.state.checkpoint.tensors import why_incomplete  # these imports take a second
+lazy from elaswave.state.checkpoint.verified_reads import read_metadata
 
 
 def report_damage(folder: Path) -> str:
@@ -68,9 +70,6 @@ def _damage_of_deepspeed(folder: Path) -> str:
 
 def _pieces_by_file(folder: Path) -> dict[str, list[tuple[int, int]]]:
     """Return by file the start and length of the stored pieces; raises ValueError unless they cover each tensor."""
-    from elaswave.state.checkpoint.tensors import why_incomplete  # these imports take a second
-    from elaswave.state.checkpoint.verified_reads import read_metadata
-
     metadata = read_metadata(folder)
     if why := why_incomplete(metadata):
         raise ValueError(why)

@@ -18,7 +18,7 @@ import re
 import shlex
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import chain
@@ -55,7 +55,7 @@ class WrittenPart(NamedTuple):
     attempt: str
     number: int
     num_parts: int
-    complete: Callable[[], "Outcome"]  # for when all are written; raises UnseenPart
+    complete: Callable[[], Outcome]  # for when all are written; raises UnseenPart
     further: tuple[int, ...] = ()  # numbers of later parts that it has written, too
 
 
@@ -83,7 +83,7 @@ def _run_in(manifest: bytes) -> str | None:
     """Return the run that a checkpoint's manifest names: empty if it names none, and None if it is invalid."""
     try:
         return str(json.loads(manifest).get("run", ""))
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return None
 
 
@@ -111,7 +111,7 @@ def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> 
 
 
 @contextmanager
-def temporary_folder() -> Iterator[Path]:
+def temporary_folder() -> Generator[Path]:
     """Yield a temporary folder; if its disk fills up, the error tells the user to set TMPDIR."""
     with tempfile.TemporaryDirectory(prefix="elaswave-") as folder:
         try:
@@ -288,7 +288,7 @@ def _in_configured_folder(run_folder: Path) -> list[Path]:
     try:
         config = json.loads((run_folder / "config.json").read_text())
         configured_folder = config["checkpoint"]["folder"]
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, RecursionError:
         return []
     return list_checkpoints(parse_path(configured_folder), run_folder.name) if configured_folder else []
 

@@ -17,6 +17,12 @@ from elaswave.state.checkpoint import folders, remote, storage, uploads
 from elaswave.state.checkpoint.folders import KEPT_FILE, Outcome
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest, read_manifest
 from elaswave.state.placeholders import ShardedTensorInfo, replace_placeholders, tensor_infos_in
+lazy from elaswave.state.checkpoint.tensors import (  # this import takes a second
+    pieces,
+    read_into,
+    read_table,  # this import takes a second
+)
+lazy from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
     from elaswave.state.checkpoint.tensors import PieceTable
@@ -76,8 +82,6 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
     state = _load(folder, "cpu", states.from_storable)
     if not (is_sharded and fills_marks and tensor_infos_in(state)):
         return state
-    from elaswave.state.checkpoint.tensors import read_table  # this import takes a second
-
     first_part_numbers = [*accumulate((leaf.mp_size for leaf in tensor_infos_in(state)), initial=0)]
     return replace_placeholders(state, partial(_read_whole_tensor, folder, read_table(folder), first_part_numbers))
 
@@ -102,16 +106,13 @@ def _load(folder: Path, device: str, convert: Callable[[Any], Any]) -> Any:
 
 
 def _read_whole_tensor(
-    folder: Path, table: "PieceTable", firsts: Sequence[int], number: int, leaf: ShardedTensorInfo
+    folder: Path, table: PieceTable, firsts: Sequence[int], number: int, leaf: ShardedTensorInfo
 ) -> torch.Tensor:
     """Read a sharded tensor of a checkpoint as one unsharded tensor.
 
     A tensor is stored in one numbered part for each tensor-parallel worker. `firsts[number]` is the number of
     this tensor's first part.
     """
-    from elaswave.state.checkpoint.tensors import pieces, read_into  # this import takes a second
-    from elaswave.state.zero.schema import MASTER
-
     parts = []
     for tp_rank in range(leaf.mp_size if leaf.is_divided else 1):
         data = torch.empty(leaf.num_bytes, dtype=torch.uint8)

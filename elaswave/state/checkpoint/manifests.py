@@ -110,7 +110,7 @@ class Manifest:
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]
 
-    def continues(self, older: "Manifest") -> bool:
+    def continues(self, older: Manifest) -> bool:
         """Return whether this is a later step of the same training. Some scripts choose a new seed at each start."""
         options = (self.made.keys() & older.made.keys()) - {SEED_SETTING}
         return (

@@ -23,7 +23,12 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+lazy import numpy as np
+lazy import torch
+lazy from torch import nn
+
 from elaswave.config import FILE_SOURCES, LOOP_MODEL_NAME, elasticity, layers, schema, settings_in, training
+lazy from elaswave.state import rng_resharding, states
 
 REVISION_KEY = "rules"  # in a manifest, a loop's state, and a position
 REVISION = 18
@@ -292,8 +297,6 @@ class Access(NamedTuple):
 
 def restore_variables(stored: Sequence[Any], roots: Mapping[str, Any], access: Access) -> list[str]:
     """Set the script's objects to the values in `stored`, and return the paths of those that can't be set."""
-    from elaswave.state import states
-
     listing = stored[0]
     lacking = list(stored[1])
     by_path = dict[str, Any]()
@@ -339,7 +342,7 @@ def _present_or_new(
     new = _new(*kind)
     try:
         present = _follow(roots, path, access)
-    except (LookupError, AttributeError, TypeError, ValueError):
+    except LookupError, AttributeError, TypeError, ValueError:
         return new
     fits = type(present) is type(new)
     if fits and kind[0] in ("Tensor", "Parameter", "array"):
@@ -354,10 +357,6 @@ def _named(module: str, name: str) -> Any:
 
 def _new(kind: str, *body: Any) -> Any:
     """Make an empty object of a stored kind; for the kind "code", return the named class or function itself."""
-    import numpy as np
-    import torch
-    from torch import nn
-
     if kind in ("Tensor", "Parameter"):  # `body` has the dtype, the shape and the device
         tensor = torch.zeros(body[1], dtype=getattr(torch, body[0]), device=body[2])
         return tensor if kind == "Tensor" else nn.Parameter(tensor, requires_grad=tensor.is_floating_point())
@@ -379,8 +378,6 @@ def _new(kind: str, *body: Any) -> Any:
 
 def _read(value: Any, by_path: Mapping[str, Any]) -> Any:
     """Decode a stored value, in which references to objects are paths of `by_path`."""
-    import torch
-
     if isinstance(value, torch.Tensor):  # entries of a list that are all numbers
         return value.tolist()
     if isinstance(value, list):
@@ -399,10 +396,6 @@ def _read(value: Any, by_path: Mapping[str, Any]) -> Any:
 
 def _put(thing: Any, how: str, name: Any, value: Any, access: Access) -> None:
     """Set one stored part of an object; `how` tells which kind of part it is."""
-    import torch
-
-    from elaswave.state import rng_resharding
-
     if how in ("variable", "attribute", "cell"):
         access.set_attribute(thing, name, value)
     elif how in OF_MODULES:

@@ -10,15 +10,13 @@ Each writer sends its tensors in one stream, without a copy in `TMPDIR`. A check
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from elaswave.base import files
 from elaswave.errors import ElasWaveError
-
-Result = TypeVar("Result")
 
 REQUESTS_AT_ONCE = 20  # fsspec would start over a thousand, which time out in the queue for a connection
 
@@ -32,14 +30,14 @@ def is_remote(place: Path) -> bool:
 
 
 @contextmanager
-def accessing(place: Path, verb: str = "read") -> Iterator[None]:
+def accessing(place: Path, verb: str = "read") -> Generator[None]:
     """Turn errors in this context into StoreError, except FileNotFoundError.
 
     Each store's package has errors of its own; only FileNotFoundError is common to all.
     """
     try:
         yield
-    except (FileNotFoundError, StoreError):
+    except FileNotFoundError, StoreError:
         raise
     except Exception as error:
         raise StoreError(f"{place} cannot be {verb}: {type(error).__name__}: {error}") from error
@@ -113,7 +111,7 @@ def move(source: Any, target: Any) -> None:
         source.parent.rmdir()
 
 
-def _in_folder(target: Any, create: Callable[[], Result]) -> Result:
+def _in_folder[Result](target: Any, create: Callable[[], Result]) -> Result:
     """Call `create`; if the target's folder is missing, make it and call `create` again.
 
     The folder isn't made beforehand: for S3 that means a bucket, which rights to a prefix don't allow.
@@ -165,7 +163,7 @@ def names_in(folder: Any) -> list[str]:
     with accessing(folder):
         try:
             paths = folder.fs.ls(folder.path, detail=False) if is_remote(folder) else os.listdir(folder)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
     return [path.rstrip("/").rpartition("/")[2] for path in paths]
 

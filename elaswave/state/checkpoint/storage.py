@@ -9,7 +9,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
@@ -93,7 +93,7 @@ def _succeeds(operation: Callable[[], object]) -> bool:
 
 
 @contextmanager
-def _trial_folder(parent: Path) -> Iterator[Path]:
+def _trial_folder(parent: Path) -> Generator[Path]:
     """Create a temporary folder in `parent` for this context, in which to test what the file system supports."""
     trial = parent / trial_name()
     trial.mkdir()

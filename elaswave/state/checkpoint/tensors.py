@@ -139,7 +139,7 @@ def read_part(folder: Path, part: int) -> list[StoredPiece]:
             listing = (folder / part_file(part)).read_bytes()
         rows = [StoredPiece(*row) for row in json.loads(listing)]
         storage.check_files(folder, {Path(row.path).name: row.start + row.num_bytes for row in rows})
-    except (FileNotFoundError, ValueError):  # a mount may upload the small file first, or show it while it grows
+    except FileNotFoundError, ValueError:  # a mount may upload the small file first, or show it while it grows
         raise UnseenPart(part, folder) from None
     return rows
 

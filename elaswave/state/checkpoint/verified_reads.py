@@ -2,7 +2,7 @@
 
 import io
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import numpy as np
 import torch
@@ -17,7 +17,6 @@ from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.archives import check_archive, check_file, reading
 
-T = TypeVar("T")
 ARRAY_TYPES = [*{type(np.dtype(code)) for code in "?bBhHiIlLefdFD"}]  # which torch's unpickler must know by class
 
 
@@ -33,7 +32,7 @@ class Unread:
         pass
 
 
-def without_unread(value: T) -> T:
+def without_unread[T](value: T) -> T:
     """Return a part of what `load_leniently` has loaded; raises NotElastic if an object in it was left unread."""
     for leaf in tree_leaves(value):
         if isinstance(leaf, Unread) or (isinstance(leaf, type) and issubclass(leaf, Unread)):

@@ -117,7 +117,7 @@ class CallVariant:
     is_causal: bool
 
     @classmethod
-    def of(cls, arguments: Arguments) -> "CallVariant":
+    def of(cls, arguments: Arguments) -> CallVariant:
         query, key = arguments["query"], arguments["key"]
         return cls(
             dtype=query.dtype,
@@ -173,8 +173,10 @@ def passes_trial(run: Callable[[Any], Sequence[torch.Tensor]], default: object, 
         expected = run(default)
         first = run(candidate)
         repeats = (run(candidate) for _ in range(TRIAL_ROUNDS - 1))
-        return all(map(_is_close, first, expected)) and all(all(map(torch.equal, first, r)) for r in repeats)
-    except (torch.OutOfMemoryError, torch.AcceleratorError):
+        return all(map(_is_close, first, expected, strict=True)) and all(
+            all(map(torch.equal, first, r, strict=True)) for r in repeats
+        )
+    except torch.OutOfMemoryError, torch.AcceleratorError:
         raise  # only this worker has this error, and it must not choose other kernels than the others
     except Exception:  # FlashAttention 4 is Python, and refuses by assertions
         return False

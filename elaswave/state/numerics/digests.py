@@ -243,7 +243,7 @@ class Digests:
         launches, to_convert = _launches_for(pieces, tensors[0].device)
         for launch in launches:
             values = [*map(tensors.__getitem__, launch.numbers)]
-            if any(map(lt, map(attrgetter("nbytes"), values), launch.min_bytes)):
+            if any(map(lt, map(attrgetter("nbytes"), values), launch.min_bytes, strict=True)):
                 raise ValueError("a piece to be digested lies beyond the end of its tensor")
             self._queued.append((launch, in_torch.weigh(values, launch.weighing)))
         for number in to_convert:

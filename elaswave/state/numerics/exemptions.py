@@ -5,7 +5,7 @@ So the mode stays strict, and a call that it refuses is repeated outside of it.
 """
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
@@ -76,7 +76,7 @@ class Exemptions:
         self._overrides.clear()  # torch removes an override when its object is freed
 
     @contextmanager
-    def suspended(self) -> Iterator[None]:
+    def suspended(self) -> Generator[None]:
         """Exempt no operation in this context, which is for calls that are not the script's."""
         self._is_suspended = True
         try:

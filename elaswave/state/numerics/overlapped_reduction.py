@@ -7,7 +7,7 @@ What isn't ready when a worker has computed all its batches follows then.
 
 import queue
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -49,7 +49,7 @@ def buckets_of(bounds: Sequence[Range]) -> list[range]:
 
 
 @contextmanager
-def on_stream(stream: torch.Stream | None, *tensors: torch.Tensor) -> Iterator[None]:
+def on_stream(stream: torch.Stream | None, *tensors: torch.Tensor) -> Generator[None]:
     """Run the block on `stream`, after the work queued so far, and keep the tensors' memory alive for it.
 
     If `stream` is None, the block runs on the current stream.

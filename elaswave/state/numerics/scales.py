@@ -197,7 +197,7 @@ class Scales:
         lowest = min(exponents.values(), default=0)
         return lowest if len(exponents) == num_parameters else min(lowest, 0)
 
-    def changed(self, tops: Sequence[int], bound: float, *, squared: bool) -> "Scales":
+    def changed(self, tops: Sequence[int], bound: float, *, squared: bool) -> Scales:
         """Return new fixed-point scales that a step's gradients fit, so that the step can be computed again.
 
         Args:
@@ -218,13 +218,13 @@ class Scales:
                 exponents[index] = min(SMALL_BITS - top, limit)
         return replace(self._with(exponents, squared=squared), changes=self.changes + 1)
 
-    def shifted(self, shifts: Exponents, *, squared: bool) -> "Scales":
+    def shifted(self, shifts: Exponents, *, squared: bool) -> Scales:
         """Return the scales with `shifts` added to their exponents; see `decode_shifts`."""
         exponents = self.of(squared=squared)
         moved = {index: exponents.get(index, 0) + shift for index, shift in shifts.items()}
         return self._with({**exponents, **moved}, squared=squared)
 
-    def _with(self, exponents: Exponents, *, squared: bool) -> "Scales":
+    def _with(self, exponents: Exponents, *, squared: bool) -> Scales:
         exponents = {index: exponent for index, exponent in exponents.items() if exponent}
         return replace(self, squares=exponents) if squared else replace(self, gradients=exponents)
 

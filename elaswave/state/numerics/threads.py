@@ -7,7 +7,7 @@ import ctypes
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -105,7 +105,7 @@ def is_strictness_ours() -> bool:
 
 
 @contextmanager
-def any_kernels() -> Iterator[None]:
+def any_kernels() -> Generator[None]:
     """Allow nondeterministic kernels in this context, in all threads of this process."""
     mode = torch.get_deterministic_debug_mode()
     torch.set_deterministic_debug_mode(0)

@@ -37,7 +37,7 @@ class Combined(Optimizer):
                 part.step()
 
 
-def combined(rules: Sequence[UpdateRule], parameters: "Sequence[Parameter]") -> UpdateRule:
+def combined(rules: Sequence[UpdateRule], parameters: Sequence[Parameter]) -> UpdateRule:
     """Return the rule that has the groups of all these rules, which each have a schema for every group.
 
     Raises ConfigError if two of them have the same parameter.
@@ -67,7 +67,7 @@ def combined(rules: Sequence[UpdateRule], parameters: "Sequence[Parameter]") -> 
 
 
 def sharing_state(
-    groups: Groups, schemas: Sequence[Schema], parameters: "Sequence[Parameter]"
+    groups: Groups, schemas: Sequence[Schema], parameters: Sequence[Parameter]
 ) -> tuple[Groups, Schema, tuple[Schema, ...]]:
     """Return the groups, the schema of their shards, and each group's own with the kinds in which it stores its state.
 

@@ -86,7 +86,7 @@ def orthogonalised(matrices: torch.Tensor, coefficients: Sequence[float], steps:
     return x
 
 
-def with_muon(table: "ParameterTable", given: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+def with_muon(table: ParameterTable, given: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
     """Return the options that a config has `given` to parameters by name, with `muon=True` for those that Muon steps.
 
     By default, these are the matrices and stacks of experts of all layers but the first and the last.

@@ -51,7 +51,7 @@ class _Run(NamedTuple):
     target: int
     size: int
 
-    def is_followed_by(self, run: "_Run") -> bool:
+    def is_followed_by(self, run: _Run) -> bool:
         return (run.shard, run.source, run.target) == (self.shard, self.source + self.size, self.target + self.size)
 
 

@@ -45,7 +45,7 @@ BATCH_ELEMENTS = 1 << 23  # small matrices of a stack are stepped together up to
 def rule_by_group(
     make: MakeOptimizer,
     groups: Groups,
-    parameters: "Sequence[Parameter]",
+    parameters: Sequence[Parameter],
     options_for: Callable[[MakeOptimizer, Groups, Schema], Callable[[int], Options]],
 ) -> UpdateRule:
     """Return the rule of an optimizer whose groups each have their own state, and may need whole weights.
@@ -67,7 +67,7 @@ def rule_by_group(
     )
 
 
-def _as_wholes(parameters: "Sequence[Parameter]", groups: Groups) -> list[Whole]:
+def _as_wholes(parameters: Sequence[Parameter], groups: Groups) -> list[Whole]:
     """Return each weight of the groups as it would be stepped whole, joined from its slices."""
     wholes = []
     for name, slices in grouped((parameter.name, parameter) for parameter in parameters).items():
@@ -98,7 +98,7 @@ def _in_batches(optimizer: torch.optim.Optimizer, whole: Whole) -> Iterator[Whol
             yield whole._replace(shape=(last - first, *whole.shape[1:]), spans=batch)
 
 
-def groups_with_read_attributes(make: MakeOptimizer, groups: Groups, parameters: "Sequence[Parameter]") -> set[int]:
+def groups_with_read_attributes(make: MakeOptimizer, groups: Groups, parameters: Sequence[Parameter]) -> set[int]:
     """Return the groups in which a weight's attributes, such as `use_muon`, change its step. Flat parts have none."""
     wholes = _as_wholes(parameters, groups)
     cases = {(whole.group, len(whole.shape), tuple(whole.attributes.items())) for whole in wholes if whole.attributes}

@@ -51,7 +51,9 @@ def results_in(output: str, story: str) -> dict[str, object]:
 
 def is_close(value, expected) -> bool:
     if isinstance(expected, list):
-        return isinstance(value, list) and len(value) == len(expected) and all(map(is_close, value, expected))
+        return (
+            isinstance(value, list) and len(value) == len(expected) and all(map(is_close, value, expected, strict=True))
+        )
     return value == pytest.approx(expected, rel=TOLERANCE, abs=TOLERANCE)
 
 

@@ -94,7 +94,7 @@ class Cluster:
         """As Slurm does when a node hasn't answered for five minutes."""
         self.ask("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=failed")
 
-    def submit(self, options: list[str], program: list[str], **variables: str) -> "Job":
+    def submit(self, options: list[str], program: list[str], **variables: str) -> Job:
         recipe = str(ROOT / "launch/slurm.sbatch")
         return Job(self, self.ask("sbatch", "--parsable", *options, recipe, *program, **variables))
 

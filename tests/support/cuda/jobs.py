@@ -73,7 +73,7 @@ class Run:
     def recomputed_steps(self) -> list[int]:
         return [*map(int, re.findall(r"the snapshot of step (\d+) had not arrived", self.output))]
 
-    def check_same_bits(self, healthy: "Run") -> None:
+    def check_same_bits(self, healthy: Run) -> None:
         reference = checker.digests(healthy.folder / "run")
         assert any(reference.values())
         assert checker.digests(self.folder / "run") == reference, self.output

@@ -146,7 +146,7 @@ def call(owner, label, name, make_options):
             work.wait()
         return {"arguments": described(tensor)}
     function = getattr(owner, name.replace("send", "recv") if recorder.rank else name)
-    given = arguments_for(name, inspect.signature(function).parameters, make_options())
+    given = arguments_for(name, inspect.signature(function).parameters, make_options())  # noqa: TID251
     leaf = next((given[key] for key in TENSORS if key in given), None)
     has_gradient = leaf is not None and (given.get("sync_grads") or label == "dist.nn") and torch.is_grad_enabled()
     if has_gradient:
@@ -257,7 +257,7 @@ def cells(owners, place):
                 continue
             if name.startswith("new_sub") and place not in WITH_VARIANTS:
                 continue
-            parameters = [*inspect.signature(getattr(owner, name)).parameters]
+            parameters = [*inspect.signature(getattr(owner, name)).parameters]  # noqa: TID251
             if full_name == "strategy.barrier" and "name" not in parameters:  # DDP's takes any arguments
                 parameters.append("name")
             for title, options in variants_of(label, name, parameters):

@@ -137,7 +137,7 @@ def watched(base, label, packages, *, left_out=()):
 
 
 def _noting(kind, name, hook, function, has_state):
-    signature = inspect.signature(function)
+    signature = inspect.signature(function)  # noqa: TID251
 
     def method(self, *arguments, **more):
         try:

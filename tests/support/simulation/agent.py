@@ -1,7 +1,5 @@
 """A simulated worker's side of the control plane: what `Agent` offers, on messages of virtual time."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from support.simulation.requests import WaitControl

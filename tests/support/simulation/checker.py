@@ -1,7 +1,5 @@
 """Looks at a simulated job from outside and tells what it must never do; shares no code with what it checks."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any

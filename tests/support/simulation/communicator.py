@@ -1,7 +1,5 @@
 """A simulated worker's links and rounds: what `Communicator` does, with its timeouts, but without sockets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 

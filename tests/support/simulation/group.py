@@ -1,7 +1,5 @@
 """All members of a simulated epoch: what `Group` does for a member's life, as rounds and messages of virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

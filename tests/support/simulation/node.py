@@ -1,7 +1,5 @@
 """A simulated node: the production `NodeCore` in a process of its own, on simulated connections."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 

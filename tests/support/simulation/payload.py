@@ -5,8 +5,6 @@ production code; what takes the place of its training here is that a state is th
 so. Each shard and snapshot has one version, which a step overwrites.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial

@@ -3,8 +3,6 @@
 Its code is the production's, and runs in a greenlet: whatever waits in it lets virtual time pass.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING

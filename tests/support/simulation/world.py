@@ -1,7 +1,5 @@
 """A whole simulated job: nodes, workers and the network between them, and what is done to them."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -24,7 +24,7 @@ class Probe:
     def getsockname(self) -> tuple[str, int]:
         return self.own, 1
 
-    def __enter__(self) -> "Probe":
+    def __enter__(self) -> Probe:
         return self
 
     def __exit__(self, *_: object) -> None: ...

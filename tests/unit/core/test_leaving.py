@@ -61,7 +61,7 @@ def test_the_instruction_tells_how_a_loop_was_left(leave, chosen):
     found = []
     try:
         leave(found)
-    except (AttributeError, ValueError, SystemExit):
+    except AttributeError, ValueError, SystemExit:
         assert not chosen
     assert found == [chosen]
 

@@ -26,7 +26,7 @@ def test_patience_goes_by_what_steps_take_and_is_long_where_nobody_knows(steps_s
     assert patience_s(SETTINGS, steps_s, point) == expected_s
 
 
-def after_steps(*steps_s: float) -> tuple[Liveness, "Heard"]:
+def after_steps(*steps_s: float) -> tuple[Liveness, Heard]:
     heard = Heard()
     liveness = Liveness(SETTINGS, heard)
     for seconds in steps_s:
@@ -34,7 +34,7 @@ def after_steps(*steps_s: float) -> tuple[Liveness, "Heard"]:
     return liveness, heard
 
 
-def limits(heard: "Heard") -> list[float]:
+def limits(heard: Heard) -> list[float]:
     """The patience for each point, since the last call."""
     found, heard.said = [said[3] for said in heard.said], []
     return found

@@ -55,5 +55,5 @@ def test_the_reference_has_all_that_a_job_offers():
 @pytest.mark.parametrize("function", [elaswave.join, elaswave.load_config, elaswave.LayerSpec])
 def test_functions_of_the_package_explain_every_argument(function):
     assert example_of(function.__doc__)
-    for name in inspect.signature(function).parameters:
+    for name in inspect.signature(function).parameters:  # noqa: TID251
         assert re.search(rf"`{name}`|^\s+{name}: ", function.__doc__, re.MULTILINE), name

@@ -42,7 +42,7 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
     monkeypatch.setitem(sys.modules, Plain.__module__, SimpleNamespace(helper=len))
     monkeypatch.setitem(sys.modules, Elastic.__module__, SimpleNamespace())
     frameworks.replace_class(Plain, Elastic)
-    assert str(inspect.signature(Elastic.train)) == "(self, steps=1, *args, job=None)"  # ms-swift reads it
+    assert str(inspect.signature(Elastic.train)) == "(self, steps=1, *args, job=None)"  # ms-swift reads it  # noqa: TID251
     assert 'return ["plain"]' in inspect.getsource(Elastic.train)  # axolotl edits it, and compiles it
     assert sys.modules[Elastic.__module__].helper is len
     assert module.Known is Elastic

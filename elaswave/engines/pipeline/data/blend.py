@@ -23,8 +23,8 @@ import torch
 class _Fork(NamedTuple):
     """Gives `share` of every `whole` positions to `left`, and the others to `right`; a leaf is a source's number."""
 
-    left: "_Fork | int"
-    right: "_Fork | int"
+    left: _Fork | int
+    right: _Fork | int
     share: int
     whole: int
 

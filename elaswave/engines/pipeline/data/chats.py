@@ -42,7 +42,7 @@ def encode_chats(tokenizer_path: str, rows: Iterable[Row]) -> Iterator[tuple[np.
     backend.no_padding()
     for batch in batches_of(_rendered(tokenizer, rows), lambda chat: len(chat[0])):
         encodings = backend.encode_batch([text for text, _ in batch], add_special_tokens=False)
-        yield from map(_labeled, encodings, (answers for _, answers in batch))
+        yield from map(_labeled, encodings, (answers for _, answers in batch), strict=True)
 
 
 def end_of_turn_ids(tokenizer: Any) -> list[int]:

@@ -39,6 +39,7 @@ from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
 from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.models.transformer import MASK
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.models.huggingface import check_document_masking
 
 
 class Dataset(Protocol):
@@ -285,8 +286,6 @@ def _batch_format(config: Config, datasets: Collection[Dataset]) -> BatchFormat 
     end = document_end(config) if config.data.document_masking and len(rows) < len(datasets) else None
     is_packed = end is not None or any(dataset.is_packed for dataset in rows)
     if is_packed:
-        from elaswave.engines.pipeline.models.huggingface import check_document_masking
-
         check_document_masking(config.model)
     if not (is_packed or rows or any(isinstance(dataset, LabeledTokenDataset) for dataset in datasets)):
         return None

@@ -6,14 +6,13 @@ tokens are dropped. So the tokens are those of the whole text, also if the token
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from elaswave.base.plugins import import_optional
 from elaswave.engines.pipeline.data.columns import IGNORED
 
-T = TypeVar("T")
 PIECE_CHARACTERS = 1 << 14
 CONTEXT_CHARACTERS = 128  # on either side of a cut
 CUTS_TRIED = 32  # before the piece is made longer
@@ -68,7 +67,7 @@ def encode_completions(
             yield np.array(tokens, np.int32), labels
 
 
-def common_length(first: Sequence[T], second: Sequence[T]) -> int:
+def common_length[T](first: Sequence[T], second: Sequence[T]) -> int:
     """Return the length of the start that two sequences share."""
     if first == second[: len(first)]:
         return len(first)
@@ -117,7 +116,7 @@ def _find_cut(tokenizer: Any, text: str, first: int) -> tuple[int, int] | None:
     return None
 
 
-def batches_of(pieces: Iterable[T], characters_of: Callable[[T], int]) -> Iterator[list[T]]:
+def batches_of[T](pieces: Iterable[T], characters_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Group pieces of text into batches of about `BATCH_CHARACTERS`."""
     batch = []
     size = 0

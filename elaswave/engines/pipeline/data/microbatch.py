@@ -21,7 +21,7 @@ class SampleIds(tuple[int, ...]):
 
     seed: int
     first: int
-    in_dataset: "SampleIds | None" = None
+    in_dataset: SampleIds | None = None
 
     def __new__(cls, ids: Iterable[int], seed: int, first: int) -> Self:
         """Attach the seed of their random draws to a micro-batch's sample ids; `first` samples were read before."""

@@ -11,14 +11,13 @@ import threading
 from collections.abc import Callable, Generator, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import warn_once, worker_log
 from elaswave.engines.pipeline.data.microbatch import SampleIds
 
-T = TypeVar("T")
-Read = Callable[[Sequence[int]], T]
+type Read[T] = Callable[[Sequence[int]], T]
 
 WAITED_MIN_S = 10.0  # a worker that has waited so long for data, and for this share of its time, says so
 WAITED_SHARE = 0.05
@@ -38,7 +37,7 @@ class ReadAhead:
         self._began_s = SYSTEM.monotonic()
         self._waited_s = 0.0
 
-    def take(self, read: Read[T], ids: Sequence[int]) -> T:
+    def take[T](self, read: Read[T], ids: Sequence[int]) -> T:
         """Return `read(ids)`, or raise its error; it is called now unless the thread has done so, or is about to.
 
         A read that has failed in the thread is tried again, as some sources serve only the thread that has opened them.
@@ -48,7 +47,7 @@ class ReadAhead:
             return ahead.result()
         return self._read(read, ids)
 
-    def _read(self, read: Read[T], ids: Sequence[int]) -> T:
+    def _read[T](self, read: Read[T], ids: Sequence[int]) -> T:
         with self._lock:
             began_s = SYSTEM.monotonic()
             result = read(ids)

@@ -3,7 +3,7 @@
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -104,7 +104,7 @@ def _summary(config: Config, source: Source, tokens: Tokens, files: Sequence[Pat
 
 
 @contextlib.contextmanager
-def naming(source: Source) -> Iterator[None]:
+def naming(source: Source) -> Generator[None]:
     """Let the errors about files in this context name the setting that has the source's path."""
     try:
         yield
@@ -237,7 +237,7 @@ def refuse_newer_files(config: Config, run_folder: Path | None) -> None:
         saved_s = (checkpoint / MANIFEST_FILE).stat().st_mtime
         files = [file for path in paths for file in files_of("tokens", path, TRAIN, ignore)]
         stats = {file: file.stat() for file in files}
-    except (ConfigError, OSError):  # reported when the data are opened
+    except ConfigError, OSError:  # reported when the data are opened
         return
     size_max = DIGEST_BLOCKS * DIGEST_BLOCK_TOKENS // max(1, len(files))
     is_covered = len(files) <= PROBED_SHARDS and all(stat.st_size <= size_max for stat in stats.values())

@@ -3,7 +3,7 @@
 import codecs
 import io
 import lzma
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -102,7 +102,7 @@ def text_parts(file: Path, encoding: str = "") -> Iterator[str]:
 
 
 @contextmanager
-def open_text(file: Path, encoding: str = "") -> Iterator[TextIO]:
+def open_text(file: Path, encoding: str = "") -> Generator[TextIO]:
     """Open a file's text, with `\\n` as line ends and without a byte order mark; unpack it if its suffix says so.
 
     Raises ConfigError if the file is no text, or once a byte is read that does not fit its encoding.

@@ -13,7 +13,6 @@ from collections.abc import Iterable, Iterator, Sequence, Sized
 from functools import cache
 from itertools import chain
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -30,8 +29,8 @@ from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.models.tokenizer import end_of_text, files_beside, load_tokenizer
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.data.chats import encode_chats
 
-T = TypeVar("T", bound=Sized)
 Tokens = np.ndarray | Shards | Rows
 STDLIB_BYTES_MAX = 4 << 20
 HELD_BYTES_MAX = 16 << 20  # each process holds texts up to this size; larger ones are mapped from a file that all share
@@ -125,8 +124,6 @@ class Tokenizing:
         if kind is Kind.LABELED:
             return map(Row.labeled, rows)
         if kind is Kind.CHAT:
-            from elaswave.engines.pipeline.data.chats import encode_chats
-
             return encode_chats(self._data.tokenizer, rows)
         end = None if self._end is None else self._tokenizer.id_to_token(self._end)
         if end is None:
@@ -164,7 +161,7 @@ class Tokenizing:
             self._num_files_begun += 1
             yield file
 
-    def _with_progress(self, parts: Iterable[T]) -> Iterator[T]:
+    def _with_progress[T: Sized](self, parts: Iterable[T]) -> Iterator[T]:
         """Pass on some tokens, or pairs of tokens and labels, and print from time to time how many there were."""
         interval_s = PROGRESS_S
         next_line = Deadline(interval_s)

@@ -12,7 +12,7 @@ import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.utils._pytree import tree_leaves
@@ -27,7 +27,6 @@ from elaswave.state.mapped_tensors import bytes_of
 # Random draws while samples are loaded, such as augmentations, are the same for a sample on any worker, at any time:
 # global generators are seeded for each sample, and then get back the state that the script left them in.
 
-T = TypeVar("T")
 Collate = Callable[[list[Any]], Any]
 SeedSample = Callable[[int], None]
 """A function that seeds the generators for a sample before it is loaded, given the sample's place in the batch."""
@@ -48,7 +47,7 @@ class SeededLoading:
         self._watched_generators = () if never else rng_resharding.GLOBAL_GENERATORS
         self._seeded_generators = set[Any](self._watched_generators if always else ())
 
-    def load(self, ids: Sequence[int], make: Callable[[SeedSample], T]) -> T:
+    def load[T](self, ids: Sequence[int], make: Callable[[SeedSample], T]) -> T:
         """Load samples by calling `make`; call it again if it has used a generator that wasn't seeded."""
 
         def seed_sample(position: int) -> None:

@@ -159,7 +159,7 @@ class Cpufreq(_HardwareBackend):
         """Return the number in a core's cpufreq file `name`, or None if it can't be read."""
         try:
             return int(self._file(device, name).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def _offered_mhz(self, device: int) -> list[int]:
@@ -173,7 +173,7 @@ class Cpufreq(_HardwareBackend):
         try:
             listed = self._file(device, "scaling_available_frequencies").read_text().split()
             return [int(khz) // KHZ for khz in listed] or [high // KHZ]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return [(low + (high - low) * step // RANGE_STEPS) // KHZ for step in range(RANGE_STEPS + 1)]
 
     def _check_writable(self, device: int) -> None:

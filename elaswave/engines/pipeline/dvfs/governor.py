@@ -11,7 +11,7 @@ import os
 import statistics
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -272,7 +272,7 @@ class Governor:
         """
 
         @contextmanager
-        def mark_measured_part(part: StepPart, **fields: int) -> Iterator[None]:
+        def mark_measured_part(part: StepPart, **fields: int) -> Generator[None]:
             with mark_part(part, **fields):
                 yield
                 self._read_clock()
@@ -282,7 +282,7 @@ class Governor:
             return mark_measured_part if self._is_real else mark_part
 
         @contextmanager
-        def mark_throttled_part(part: StepPart, **fields: int) -> Iterator[None]:
+        def mark_throttled_part(part: StepPart, **fields: int) -> Generator[None]:
             with mark_part(part, **fields), throttle.at(self._mhz, device):
                 yield
                 note_idle()

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -90,7 +90,7 @@ def request_limit(policy: Path, holder: str, khz: int, up_to_khz: int = 0) -> No
 
 
 @contextmanager
-def _locked(folder: Path) -> Iterator[None]:
+def _locked(folder: Path) -> Generator[None]:
     """Lock a folder against other processes; one that is stopped with the lock is waited for only briefly."""
     descriptor = os.open(folder, os.O_RDONLY)
 

@@ -1,7 +1,7 @@
 """Make a worker compute as slowly as its simulated clock says."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
 import torch
@@ -29,7 +29,7 @@ class Throttle:
         self._sleep_due_s = 0.0  # sleep still due; negative after oversleeping, so that errors don't add up
 
     @contextmanager
-    def at(self, mhz: int, device: torch.device) -> Iterator[None]:
+    def at(self, mhz: int, device: torch.device) -> Generator[None]:
         """Sleep after the computation in this context, so that it takes as long as it would at a clock of `mhz`."""
         began_s = self._clock.monotonic()
         yield

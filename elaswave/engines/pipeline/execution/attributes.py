@@ -41,7 +41,7 @@ def shared_attributes(layers: Sequence[nn.Module]) -> list[list[str]]:
 
 def agree(tensors: Sequence[torch.Tensor], others: Sequence[torch.Tensor]) -> bool:
     """Return whether tensors are the same but for rounding, in which kernels that aren't deterministic may differ."""
-    return len(tensors) == len(others) and all(map(_agree, tensors, others))
+    return len(tensors) == len(others) and all(map(_agree, tensors, others, strict=True))
 
 
 def _agree(tensor: torch.Tensor, other: torch.Tensor) -> bool:
@@ -65,7 +65,7 @@ class SavedAttributes:
         tables = [table for module in layer.modules() for table in (vars(module), *vars(module).values())]
         self._tables = [(table, [*table.items()]) for table in tables if type(table) in (dict, OrderedDict)]
 
-    def differing(self, other: "SavedAttributes") -> list[str]:
+    def differing(self, other: SavedAttributes) -> list[str]:
         """Return the paths of the values that `other` has otherwise."""
         return [
             path.removeprefix(".")

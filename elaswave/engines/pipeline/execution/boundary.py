@@ -57,7 +57,7 @@ class Activations(NamedTuple):
         tensors = [_leaf_of(leaf, self.tensors) for leaf in self.leaves] or self.tensors
         return containers.build(self.nesting, tensors)
 
-    def copy(self) -> "Activations":
+    def copy(self) -> Activations:
         return _with_own_nodes(self._replace(tensors=[*map(_dense_copy, self.tensors)]))
 
 
@@ -73,7 +73,7 @@ class Opaque(NamedTuple):
     def value(self) -> Any:
         return self.content
 
-    def copy(self) -> "Opaque":
+    def copy(self) -> Opaque:
         return self
 
 

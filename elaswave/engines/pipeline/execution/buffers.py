@@ -47,7 +47,7 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[]
             return [tensor.dtype for tensor in outputs()]
         except torch.OutOfMemoryError:  # it must not decide the bits
             raise
-        except (RuntimeError, ValueError, TypeError, AssertionError):
+        except RuntimeError, ValueError, TypeError, AssertionError:
             return None
 
     with_all = dtypes_with(by_name)

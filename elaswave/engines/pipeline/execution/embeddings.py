@@ -1,6 +1,6 @@
 """Makes layers compute with copies of their embeddings that have a `max_norm`; see `state.max_norm`."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 
 import torch
@@ -59,7 +59,7 @@ def _limited_weights(layer: nn.Module) -> set[int]:
 
 
 @contextmanager
-def _with_copies(layer: nn.Module, note: NoteRows | None) -> Iterator[None]:
+def _with_copies(layer: nn.Module, note: NoteRows | None) -> Generator[None]:
     """Let a layer compute with copies of its `max_norm` embeddings in this context; gradients go to the originals."""
     limited = _limited_weights(layer)
     references = [

@@ -7,7 +7,7 @@ In a model of transformers, padding is no load. The bias stays in float32 with a
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -94,7 +94,7 @@ def biases_of(layer: nn.Module) -> dict[nn.Parameter, float]:
 
 
 @contextmanager
-def counting_loads(loads: Loads) -> Iterator[None]:
+def counting_loads(loads: Loads) -> Generator[None]:
     """Count from zero what the routers choose in this context."""
     loads.clear()
     token = _loads.set(loads)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -285,7 +285,6 @@ def _describe_samples(ids: Sequence[int]) -> str:
 
 LossSum = Callable[[Any, Any], Any]
 """Output of the last layer and targets -> the sum over all targets except -100, or (sum, number that count)."""
-Number = TypeVar("Number", float, torch.Tensor)
 MEAN_CHECKS_MAX = 8  # maximum number of micro-batches in which to test whether a loss is a mean; zero losses don't tell
 
 
@@ -382,7 +381,7 @@ class Loss:
             self.count = self.count._replace(weight=share)
         return total / self._divisor
 
-    def to_nominal(self, part: Number) -> Number:
+    def to_nominal[Number: (float, torch.Tensor)](self, part: Number) -> Number:
         """Rescale the result of the last `part` to the divisor that all micro-batches share, `targets_per_step`.
 
         The step's reported loss is added up from these values. Only `has_single_samples` makes a difference.

@@ -3,7 +3,7 @@
 import copy
 import hashlib
 import inspect
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate
@@ -384,7 +384,7 @@ def _pack_together(buffers: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 @contextmanager
-def refusing_changes(watches: Sequence[ChangeWatch]) -> Iterator[None]:
+def refusing_changes(watches: Sequence[ChangeWatch]) -> Generator[None]:
     """Raise ConfigError if a forward pass in this context changes buffers or parameters of the watched layers."""
     for watch in watches:
         watch.begin()

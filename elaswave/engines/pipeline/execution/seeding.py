@@ -8,7 +8,7 @@ import hashlib
 import marshal
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -21,7 +21,6 @@ from elaswave.state import rng_resharding
 from elaswave.state.generator_search import reachable
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, SavedStates, key_of
 
-T = TypeVar("T")
 StepAndSamples = tuple[int, Sequence[int]]  # of a micro-batch
 OwnKeys = Mapping[Any, int]
 """A layer's own generators, each with the key of its first state."""
@@ -84,7 +83,7 @@ class SeededLayers:
         self._drawn_from: dict[int, set[Any]] = {}  # by layer
         self._observed = set[int]()  # layers that have been called with all generators seeded
 
-    def call(self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
+    def call[T](self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
         """Call a layer with seeded generators, and give these their states back."""
         is_observed = number in self._observed
         shared = self._drawn_from[number] if is_observed else self.generators
@@ -105,7 +104,7 @@ class SeededLayers:
             self._observed.add(number)
         return output
 
-    def compute_seeded(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
+    def compute_seeded[T](self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
         """Call `compute`, which runs the layers `numbers`; repeat it with seeding if one drew unseeded numbers.
 
         That happens when a layer draws only for some batches. `inputs` must be unchanged for the repetition.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from threading import Barrier, BrokenBarrierError
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -25,14 +25,13 @@ from elaswave.engines.pipeline.models.cutting import MODEL_ERRORS
 from elaswave.engines.pipeline.models.transformer import FROZEN, marked
 from elaswave.errors import ConfigError
 
-T = TypeVar("T")
 TOLERANCE = 1e-3  # of each value, relative to the mean magnitude in its tensor
 ATTEMPTS = 3  # with other noise, as rounding may make a router choose another expert
 EXCHANGE_TIMEOUT_S = 600
 REMEDY = "correct its plan, or leave out parallelism.tensor and parallelism.expert"
 
 
-def in_lockstep(group: Sequence[Mates], work: Callable[[int], T]) -> list[T]:
+def in_lockstep[T](group: Sequence[Mates], work: Callable[[int], T]) -> list[T]:
     """Call `work` for each position of a group, in threads that exchange in memory, and return the results."""
     barrier = Barrier(len(group), timeout=EXCHANGE_TIMEOUT_S)
     posted: dict[int, dict[int, torch.Tensor]] = {}

@@ -55,7 +55,7 @@ class Weights:
         self._arriving: list[torch.Event] = []
 
     @classmethod
-    def carried_over(cls, before: "Weights", buckets: Buckets, version: int) -> "Weights":
+    def carried_over(cls, before: Weights, buckets: Buckets, version: int) -> Weights:
         """Return the weights for a new plan, in the memory of the old ones.
 
         Only the units (layers or tied weights) that this worker has as of step `version` are filled.

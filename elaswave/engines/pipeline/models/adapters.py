@@ -8,6 +8,9 @@ from typing import Any
 
 import torch
 from torch import nn
+lazy from peft import inject_adapter_in_model
+lazy from peft.utils.constants import DUMMY_TARGET_MODULES
+lazy from peft.utils.other import ModulesToSaveWrapper, TrainableTokensWrapper
 
 from elaswave.base.plugins import import_optional
 from elaswave.base.spelling import did_you_mean
@@ -59,9 +62,6 @@ class Adapters:
 
         These have their values by now, as DoRA, PiSSA and others begin with them.
         """
-        from peft import inject_adapter_in_model
-        from peft.utils.constants import DUMMY_TARGET_MODULES
-        from peft.utils.other import ModulesToSaveWrapper, TrainableTokensWrapper
 
         def inside(names: Iterable[str]) -> list[str]:
             return [name for name in names if f"{name}.".startswith(tuple(f"{path}." for path in paths))]

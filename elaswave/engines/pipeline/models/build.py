@@ -22,6 +22,7 @@ from elaswave.engines.pipeline.models.transformer import (
     keep_attributes,
 )
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.models.huggingface import CausalLM, from_path
 
 # LoRA (https://arxiv.org/abs/2106.09685), and EWC with LoRA as in Language Models Meet World Models
 # (https://arxiv.org/abs/2305.10626): the loss is CE + strength * sum of importance * (scale B A)^2. The importance is
@@ -102,8 +103,6 @@ class PretrainedModel:
 
     def __init__(self, model: LayeredModel, config: Model) -> None:
         """Wrap a model, so that each layer loads its initial weights from the file `config.base` when it is built."""
-        from elaswave.engines.pipeline.models.huggingface import CausalLM
-
         self.model = model
         self._config = config
         self._file = WeightsFile(config.base)
@@ -229,8 +228,6 @@ def _as_argument(parts: Sequence[Any]) -> Any:
 
 def _of_transformers(config: Model) -> LayeredModel:
     """Build a model of transformers; no other job loads the code that does so."""
-    from elaswave.engines.pipeline.models.huggingface import from_path
-
     return from_path(config)
 
 

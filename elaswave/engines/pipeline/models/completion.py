@@ -17,6 +17,7 @@ from elaswave.errors import ConfigError
 from elaswave.run.run_folder import CONFIG_FILE
 from elaswave.state.checkpoint import folders, migrate
 from elaswave.state.checkpoint.manifests import read_manifest
+lazy from elaswave.engines.pipeline.models.huggingface import read_config  # slow to import, but reads any config
 
 TEXT_SOURCES = ("datasets", "stdlib", "text")
 
@@ -75,8 +76,6 @@ def _vocabulary_of(model: Model) -> int:
     file = hub.folder_of(model) / hub.CONFIG_FILE
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         return int(json.loads(file.read_bytes())["vocab_size"])
-    from elaswave.engines.pipeline.models.huggingface import read_config  # slow to import, but reads any config
-
     return read_config(model).get_text_config().vocab_size
 
 

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -33,7 +33,6 @@ from elaswave.engines.pipeline.models.losses import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.models.transformer import FLOAT32, keep_attributes
 from elaswave.errors import ConfigError
 
-Wrapper = TypeVar("Wrapper", bound=nn.Module)
 IGNORED_LABEL = -100
 ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
 Z_LOSS = "z_loss_coefficient"  # of a model that keeps the normalizer of its softmax near 1
@@ -306,7 +305,7 @@ class ModuleLayer(nn.Module):
         for part in self.around:
             part._buffers.update({name: buffer.to(device) for name, buffer in part.named_buffers(recurse=False)})
 
-    def wrap_module(self, wrap: Callable[[nn.Module], Wrapper]) -> Wrapper:
+    def wrap_module[Wrapper: nn.Module](self, wrap: Callable[[nn.Module], Wrapper]) -> Wrapper:
         """Let the model around this layer call what `wrap` makes of the layer's module, and return that."""
         wrapper = wrap(self._shell[0].get_submodule(self._name))
         self._shell[0].set_submodule(self._name, wrapper)

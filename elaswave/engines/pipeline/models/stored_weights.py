@@ -7,7 +7,7 @@ transformers converts them, as in `from_pretrained`, but gets only the tensors t
 import contextlib
 import copy
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,12 @@ from typing import Any
 import torch
 from safetensors import safe_open
 from torch import nn
+lazy from transformers import core_model_loading as loading
+lazy from transformers.conversion_mapping import get_model_conversion_mapping
+lazy from transformers.core_model_loading import dot_natural_key
+lazy from transformers.modeling_utils import LoadStateDictConfig, load_state_dict
+lazy from transformers.quantizers.auto import get_hf_quantizer
+lazy from transformers.utils import logging
 
 from elaswave.base.grouping import grouped
 from elaswave.base.patches import Patch
@@ -112,11 +118,6 @@ class StoredWeights:
 
     def _index(self, files: Sequence[Path]) -> Any:
         """Note where each stored tensor is and what it becomes; return transformers' report of loading their shapes."""
-        from transformers import core_model_loading as loading
-        from transformers.conversion_mapping import get_model_conversion_mapping
-        from transformers.modeling_utils import LoadStateDictConfig, load_state_dict
-        from transformers.quantizers.auto import get_hf_quantizer
-
         model = self._model
         quantizer, *_ = get_hf_quantizer(model.config, None, None, True, {})
         if quantizer is not None:
@@ -184,8 +185,6 @@ class StoredWeights:
 
     def _read_experts(self, keys: Sequence[str], part: Slice) -> dict[str, torch.Tensor]:
         """Return what the files have for a slice of one weight's experts, whether they store them singly or stacked."""
-        from transformers.core_model_loading import dot_natural_key
-
         stored = dict[str, torch.Tensor]()
         for alike in grouped((NUMBER.sub("", key), key) for key in sorted(keys, key=dot_natural_key)).values():
             if len(alike) == 1:  # the file is mapped, so only the slice's pages are read
@@ -196,8 +195,6 @@ class StoredWeights:
 
     def _read(self, keys: Sequence[str]) -> dict[str, torch.Tensor]:
         """Return the tensors with these names in the files. Of a pickle, which is mapped, only their pages are read."""
-        from transformers.modeling_utils import load_state_dict
-
         stored = dict[str, torch.Tensor]()
         for path, its_keys in grouped((self._file_of[key], key) for key in keys).items():
             read = load_state_dict(path).__getitem__ if path.suffix == ".bin" else safe_open(path, "pt").get_tensor
@@ -218,10 +215,8 @@ def _preferred_form(files: Sequence[Path]) -> Sequence[Path]:
 
 
 @contextlib.contextmanager
-def silenced() -> Iterator[None]:
+def silenced() -> Generator[None]:
     """Turn the warnings and progress bars of transformers off in this context."""
-    from transformers.utils import logging
-
     verbosity = logging.get_verbosity()
     had_progress_bar = logging.is_progress_bar_enabled()
     logging.set_verbosity_error()

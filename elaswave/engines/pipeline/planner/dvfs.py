@@ -160,7 +160,7 @@ def choose(
         why = f"range_mhz = {tuple(range_mhz)}, boost = {boost}, tolerance = {tolerance}"
         raise ValueError(f"{why}: give positive clocks, a boost of 1 or more, and a tolerance of 0 or more")
     request = Request(
-        devices=tuple(map(Device, loads_s, device_counts)),
+        devices=tuple(map(Device, loads_s, device_counts, strict=True)),
         range_mhz=tuple(sorted(set(range_mhz))),
         profile=profile,
         boost=boost,

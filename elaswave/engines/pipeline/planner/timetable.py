@@ -162,7 +162,7 @@ def _at_speeds(segments: Segments, speeds: Sequence[float]) -> Segments:
         forward, inputs, weights = (math.ceil(ticks / speeds[member]) for ticks in times)
         return forward, inputs, weights
 
-    return replace(segments, times=list(map(stretch, segments.member, segments.times)))
+    return replace(segments, times=list(map(stretch, segments.member, segments.times, strict=True)))
 
 
 def plan_timetable(
@@ -190,7 +190,7 @@ def plan_timetable(
         )
         order += team_timetable.order
         finish = max(finish, team_timetable.finish)
-        busy = list(map(add, busy, team_timetable.busy))
+        busy = list(map(add, busy, team_timetable.busy, strict=True))
     return Timetable(order=tuple(order), finish=finish, busy=tuple(busy))
 
 
@@ -286,7 +286,7 @@ def schedule_limits(
     schedule: Schedule,
     stages: Sequence[Sequence[int]],
     members: Sequence[int],
-    warmup_segments: "WarmupSegments",
+    warmup_segments: WarmupSegments,
     virtual_stages: int,
 ) -> ScheduleLimits:
     """Return the simulation's rules for a schedule, such as how far each member's forwards may run ahead."""

@@ -103,7 +103,7 @@ class JobGroup(ElasticProcessGroup):
             return self._fake_group
         return BackendGroup(engine, engine.collectives.group_along(self._axes))
 
-    def new_group(self, ranks: list[int], group_desc: str | None = None, **_: Any) -> "JobGroup | None":
+    def new_group(self, ranks: list[int], group_desc: str | None = None, **_: Any) -> JobGroup | None:
         """Return a group of some workers, or None if this worker isn't among them.
 
         torch calls this, for example for a mesh's dimension.

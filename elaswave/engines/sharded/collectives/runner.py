@@ -1,7 +1,7 @@
 """Runs collectives for a script with a sharded model, and hides a worker's failure from that script."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -14,8 +14,6 @@ from elaswave.engines.sharded.guards import check_same_block
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.script.assigned import assigned
 from elaswave.state.numerics.collectives import CollectiveGroup
-
-Result = TypeVar("Result")
 
 
 class Collectives(EngineComponent[ShardedCore]):
@@ -49,7 +47,7 @@ class Collectives(EngineComponent[ShardedCore]):
         """Whether such a check is under way, with this worker as the checker or as a sender of shards."""
         return self.is_sending_shard or (self.has_single_checker and self._loop.status.open_batch is not None)
 
-    def communicate(self, operation: Callable[[], Result]) -> Result | None:
+    def communicate[Result](self, operation: Callable[[], Result]) -> Result | None:
         """Run `operation`, which communicates, and return its result; return None if a worker has failed.
 
         The failure is recorded instead of raised, as the script must not see it. In a replay, nothing runs.
@@ -132,7 +130,7 @@ class Collectives(EngineComponent[ShardedCore]):
         while self.posted:
             self.posted.popitem()[1].launch()
 
-    def for_shapes(self, operation: Callable[..., Result]) -> Callable[..., Result]:
+    def for_shapes[Result](self, operation: Callable[..., Result]) -> Callable[..., Result]:
         """Wrap a function so that it may communicate before the first loop.
 
         Its collectives then return the right shapes, but no valid values.

@@ -1,6 +1,6 @@
 """Changes when and how an FSDP2 unit gathers its weights and reduces its gradients."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, cast
@@ -28,7 +28,7 @@ def replace_collectives(
 
 
 @contextmanager
-def without_gathers(models: Iterable[Any], units: Sequence[Unit]) -> Iterator[None]:
+def without_gathers(models: Iterable[Any], units: Sequence[Unit]) -> Generator[None]:
     """Turn off the gathers of these units in this context: their modules compute with the parameters they have."""
     for model in models:
         if units and isinstance(model, FSDPModule):

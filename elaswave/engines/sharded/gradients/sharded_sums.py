@@ -563,7 +563,7 @@ class ShardedSums(FixedPointScales):
         device = sums[0].device
         shapes = [self._fsdp_params[index].sharded_size for index in totals]
         if not self._is_exact:
-            means = [*map(_unpadded, sums, shapes)]
+            means = [*map(_unpadded, sums, shapes, strict=True)]
         elif device == CPU:
             means = [scratch(shape.numel()).view(shape) for shape in shapes]
             flat_sums = [total[: shape.numel()] for total, shape in zip(sums, shapes, strict=True)]

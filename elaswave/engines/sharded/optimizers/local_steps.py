@@ -5,7 +5,7 @@ workers have just changed. For optimizers whose results depend on more than one 
 `unsharded_steps`.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import compress, repeat
 from typing import Any, NamedTuple
@@ -138,7 +138,7 @@ class LocalShardSteps:
         self._steps_in_progress.append(step)
 
     @contextmanager
-    def with_local_shards(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    def with_local_shards(self, optimizer: torch.optim.Optimizer) -> Generator[None]:
         """Let an optimizer see plain local shards in this context, as it does in a step."""
         self.begin(optimizer)
         try:
@@ -156,10 +156,10 @@ class LocalShardSteps:
             for tensor in step.sharded_tensors():
                 unwatch(tensor)
         for group in optimizer.param_groups:
-            group["params"][:] = map(step.parameters.get, map(id, group["params"]), [*group["params"]])
+            group["params"][:] = map(step.parameters.get, map(id, group["params"]), [*group["params"]], strict=True)
         state_by_id = dict(zip(map(id, optimizer.state), optimizer.state.values(), strict=True))
         sharded = [*step.parameters.values()]
-        states = map(sharded_state, map(state_by_id.get, step.parameters), step.states.values(), sharded)
+        states = map(sharded_state, map(state_by_id.get, step.parameters), step.states.values(), sharded, strict=True)
         _replace_entries(optimizer.state, step.plain, sharded, states)
         if at_end is not None:
             at_end()

@@ -9,7 +9,7 @@ paged. torchao's state resumes only with a sharded model.
 """
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -56,7 +56,7 @@ class Bitsandbytes:
         optimizer.is_paged = False  # paging would keep the unsharded state of the first step for good
 
     @contextmanager
-    def stepping(self, unsharded_of: UnshardedParameters) -> Iterator[None]:
+    def stepping(self, unsharded_of: UnshardedParameters) -> Generator[None]:
         """Let the unsharded copies have the settings of their sharded parameters in this context.
 
         Enter it while the optimizer's groups still have the sharded parameters.
@@ -95,7 +95,7 @@ class Torchao:
         _undo_casts(optimizer)
 
     @contextmanager
-    def stepping(self, unsharded_of: UnshardedParameters) -> Iterator[None]:
+    def stepping(self, unsharded_of: UnshardedParameters) -> Generator[None]:
         """Build the quantized moments from their codes and scales for this context, and take them apart after it."""
         states = self._optimizer.state
         for unsharded in unsharded_of.values():

@@ -3,7 +3,7 @@
 That place decides when the recovery begins, and whether the script can go on afterwards.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 
 from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
@@ -112,7 +112,7 @@ class Interruption(SnapshotComponent):
         return self._engine.has_lost_member or self._loop.status.step_is_abandoned
 
     @contextmanager
-    def needing_ranks(self, size: int) -> Iterator[None]:
+    def needing_ranks(self, size: int) -> Generator[None]:
         """Mark the code in this context as needing the evaluation shares of all `size` ranks.
 
         After a failure within a step, that step is repeated. Outside of steps, all workers restart from the last step.

@@ -1,6 +1,6 @@
 """Puts a flat shard into the objects of the script, without holding any tensor twice on the device."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -60,7 +60,7 @@ def loadable_state(registered: RegisteredObjects, common_state: Mapping[str, Any
 
 
 @contextmanager
-def preserving_states(registered: RegisteredObjects) -> Iterator[None]:
+def preserving_states(registered: RegisteredObjects) -> Generator[None]:
     """Undo any change that this context makes to the registered objects' state dicts, except to sharded tensors.
 
     A checkpoint that is written in an interrupted step has the states of the last snapshot, but the variables of that

@@ -8,7 +8,7 @@ On CPUs, survivors with shards of 16 MB or more wait about two step times for it
 don't wait if the script has called a collective before the step's batches.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from types import CodeType
 from typing import Any
@@ -96,7 +96,7 @@ class StandbySwap(EngineComponent[ShardedTraining]):
     # -- in a recovery -----------------------------------------------------------------------------------------
 
     @contextmanager
-    def possible_in(self, step: StepState | None) -> Iterator[None]:
+    def possible_in(self, step: StepState | None) -> Generator[None]:
         """Let a recovery in this context wait for a standby, which then takes part in `step`, if one is given."""
         self._step = step
         try:

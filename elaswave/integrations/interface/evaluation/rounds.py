@@ -4,7 +4,7 @@ While each rank has a worker, that computes its batch, and collectives are excha
 compute the round in `passes`, which give the same values. Outside of a training each does that alone.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol
@@ -78,7 +78,7 @@ class Rounds:
             loop.seed_generators(self.seed, DATA)  # a stream or sampler must draw the same on all workers
 
     @contextmanager
-    def shared_outside(self, *, data: Any = None, model: torch.nn.Module | None = None) -> Iterator[None]:
+    def shared_outside(self, *, data: Any = None, model: torch.nn.Module | None = None) -> Generator[None]:
         """Let the workers share the rounds in this context, before or after a training; see `OutsideRanks.meet`."""
         if self._loop is None:
             self.seed = self._outside.meet(self.seed, data, model)
@@ -105,7 +105,7 @@ class Rounds:
         return range(self.own_rank, self.ranks, len(self._loop.workers.ids) // self._partners)
 
     @contextmanager
-    def loading(self, loader: DataLoader, ranks: Callable[[], Sequence[int]]) -> Iterator[Callable[[int], Any]]:
+    def loading(self, loader: DataLoader, ranks: Callable[[], Sequence[int]]) -> Generator[Callable[[int], Any]]:
         """Yield a function that loads a batch by its number, with the same random draws on every worker.
 
         The batches of the ranks that `ranks` returns are prefetched.
@@ -194,7 +194,7 @@ class Rounds:
         return report
 
     @contextmanager
-    def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Iterator[None]:
+    def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Generator[None]:
         """Act as a rank in this context: with its random seed, and with `gather` serving its collectives."""
         position = self.seed, EVALUATION, self._number, rank
         imitated = ImitatedRank(self._global_rank_of(rank), lambda name, value: gather(name, self._as_sent(value)))

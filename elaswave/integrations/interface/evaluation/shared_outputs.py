@@ -1,7 +1,7 @@
 """Forward passes in the evaluation loop of a framework or script, shared by the workers."""
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial, reduce
@@ -122,7 +122,7 @@ class SharedOutputs:
         return list(islice(self._prefetched, count))
 
     @contextmanager
-    def for_batch(self, batch: Any) -> Iterator[None]:
+    def for_batch(self, batch: Any) -> Generator[None]:
         """Patch the modules' `forward` in this context, so that it may return an output computed by another worker.
 
         The evaluation loop processes its latest batch in the context. `batch` is that batch on the device.

@@ -34,7 +34,7 @@ from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import frames_above
 
-Epoch = Generator[Any, None, None]
+Epoch = Generator[Any]
 
 
 SKIPPED = "_skipped"  # logged by a batch that the script has left out
@@ -386,7 +386,7 @@ class BatchwiseTraining:
             raise NotElastic("scheduler.step", f"step {self.job.step + 1}", reason, remedy)
 
     @contextmanager
-    def _watching_outputs(self) -> Iterator[None]:
+    def _watching_outputs(self) -> Generator[None]:
         """Remember a sharded model's latest output in this context, for the backward pass of `_skip_batch`.
 
         The hooks stay for a whole loop: undoing an extra batch would restore a hook that the batch before it had.

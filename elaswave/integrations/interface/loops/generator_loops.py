@@ -40,7 +40,7 @@ def _loop_at(path: str, line: int) -> ast.For | None:
     """Return the syntax tree of the `for` loop whose header is in this line of a file; None if there is none."""
     try:
         tree = ast.parse("".join(linecache.getlines(path)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return None
     loops = (node for node in ast.walk(tree) if isinstance(node, ast.For))
     return next((loop for loop in loops if loop.lineno <= line <= (loop.iter.end_lineno or loop.lineno)), None)

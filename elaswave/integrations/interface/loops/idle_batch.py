@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.steps.step import Step
 
 
-def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
+def batches_of(loop: Loop, step: Step) -> Iterator[Any]:
     """Yield this worker's batches of a step; if it has none, yield the step's first batch as a dummy.
 
     The dummy lets the script reach `optimizer.step()`. Its effects on gradients, buffers and random generators are

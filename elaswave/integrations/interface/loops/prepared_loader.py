@@ -53,7 +53,7 @@ def _place_that_uses_length() -> str:
     return f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
-_unused_loaders: "WeakKeyDictionary[BatchwiseTraining, WeakSet[Loader]]" = WeakKeyDictionary()
+_unused_loaders: WeakKeyDictionary[BatchwiseTraining, WeakSet[Loader]] = WeakKeyDictionary()
 """The prepared loaders of each training over which the script has not looped yet."""
 
 
@@ -240,7 +240,7 @@ class Loader:
     def epoch(self, epoch: int) -> None:
         self._training.loader_epochs.set_epoch(self._number, epoch)
 
-    def skipping(self, batches: int) -> "Loader":
+    def skipping(self, batches: int) -> Loader:
         """Return the same loader without its first batches, counted as in `len`."""
         return Loader(
             self._training, self.loader, self._to_device, self._make_share, self._skipped + batches, self._number

@@ -56,7 +56,7 @@ class ScriptLoop:
     # By loop, the types of the iterators that a search of all objects has found.
     _kinds_by_place: ClassVar[dict[CallSite, tuple[type, ...]]] = {}
 
-    def __init__(self, frame: FrameType, left_loop: "ScriptLoop | None" = None) -> None:
+    def __init__(self, frame: FrameType, left_loop: ScriptLoop | None = None) -> None:
         """Inspect the call stack above the loader's generator to find the script's `for` loop."""
         SCRIPT_LOOP.check()
         self._next_number = 0

@@ -6,7 +6,7 @@ A model-parallel group counts as one rank here, and each of its workers gives th
 """
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -120,7 +120,7 @@ class BatchCollectives:
         return self._loop.opening(number)
 
     @contextmanager
-    def computing(self, number: int, *, is_own: bool) -> Iterator[None]:
+    def computing(self, number: int, *, is_own: bool) -> Generator[None]:
         """Track the collectives that the script calls while it computes a micro-batch in this context.
 
         If the batch `is_own`, and no mere repetition, its calls are kept so that `review` can check guessed results.
@@ -137,7 +137,7 @@ class BatchCollectives:
             )
 
     @contextmanager
-    def between_rounds(self, number: int) -> Iterator[None]:
+    def between_rounds(self, number: int) -> Generator[None]:
         """Track the collectives of the framework hooks that run between two gradient accumulation substeps.
 
         `number` is a batch of the substep (round) that follows.

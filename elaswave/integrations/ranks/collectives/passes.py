@@ -63,7 +63,7 @@ class KnownResults(NamedTuple):
     num_certain: int = 0
     is_final: bool = False
 
-    def with_result(self, result: Result) -> "KnownResults":
+    def with_result(self, result: Result) -> KnownResults:
         """Return this knowledge with a certain result for the first collective that had none."""
         index = self.num_certain
         return KnownResults([*self.results[:index], result, *self.results[index + 1 :]], num_certain=index + 1)

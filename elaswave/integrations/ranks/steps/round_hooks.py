@@ -7,7 +7,7 @@ pays for a snapshot of its variables in each substep, and for one more copy of i
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -147,7 +147,7 @@ class RoundHooks:
                 yield END_OF_ROUND
 
     @contextmanager
-    def opening_round(self, *, has_hooks: bool) -> Iterator[None]:
+    def opening_round(self, *, has_hooks: bool) -> Generator[None]:
         """Suspend the present batch while the hooks at the start of a gradient accumulation substep (round) run.
 
         `has_hooks`: some of them are the script's.
@@ -163,7 +163,7 @@ class RoundHooks:
             self._gradients.clear()
 
     @contextmanager
-    def _outside_of_batch(self, number: int) -> Iterator[None]:
+    def _outside_of_batch(self, number: int) -> Generator[None]:
         """Let hooks run as the rank of batch `number`, in the newest accumulation substep, amid another batch.
 
         The interrupted batch gets its random state and its own substep's variables back afterwards.
@@ -184,7 +184,7 @@ class RoundHooks:
         timeline.show(shown_round)
 
     @contextmanager
-    def computing(self, number: int) -> Iterator[None]:
+    def computing(self, number: int) -> Generator[None]:
         """Give a batch the script's variables as they were in its own gradient accumulation substep (round).
 
         After a failure, the batch may be computed when the hooks of later substeps have already run.
@@ -207,7 +207,7 @@ class RoundHooks:
                 self._gradients[parameter] = parameter.grad.clone() if earlier is None else earlier.add_(parameter.grad)
 
     @contextmanager
-    def _showing_gradients(self) -> Iterator[None]:
+    def _showing_gradients(self) -> Generator[None]:
         """Put the gradients so far into `.grad` in this context; raise NotElastic if they are changed there."""
         shown = [(parameter, gradient, gradient._version) for parameter, gradient in self._gradients.items()]
         for parameter, gradient, _ in shown:

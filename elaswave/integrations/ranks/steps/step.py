@@ -1,7 +1,7 @@
 """One step of a framework's ranks. A *round* has one batch of each, and fillers complete the last one."""
 
 import copy
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from types import FrameType
 from typing import Any
@@ -268,7 +268,7 @@ class RankStep(Step):
         yield from self._compute_and_discard(0, batch, is_compared=False)
 
     @contextmanager
-    def _opening(self, number: int) -> Iterator[None]:
+    def _opening(self, number: int) -> Generator[None]:
         """Answer the collectives of a batch in this context, and show it the variables of its own round."""
         collectives = self._ranks.collectives
         with (

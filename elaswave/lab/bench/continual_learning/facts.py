@@ -23,11 +23,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+lazy from peft import LoraConfig, inject_adapter_in_model
+lazy from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from elaswave.continual.classp import CLASSP
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual_learning.experiment import Experiment
 from elaswave.lab.bench.harness.result import Target, at_least, at_most, summary, values_by_contender
+lazy from elaswave.continual.lora import ElasticAdapters
 
 MODEL = "distilbert/distilgpt2"
 TARGET = "c_attn"  # queries, keys and values: PEFT's default for this model
@@ -189,10 +192,6 @@ def learn(
     Each step has all facts and no dropout. `statistics` has the weights' importances, by which EWC and CLASSP protect
     what the model knew before.
     """
-    from peft import LoraConfig, inject_adapter_in_model
-
-    from elaswave.continual.lora import ElasticAdapters
-
     ewc = None
     if setting.is_classp:
         matrices = _matrices(model)
@@ -228,8 +227,6 @@ def learn(
 
 def load() -> tuple[Any, Any]:
     """Load the frozen model and its tokenizer. Raises ConfigError when they are not available."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer
-
     try:
         model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
         tokenizer: Any = AutoTokenizer.from_pretrained(MODEL)

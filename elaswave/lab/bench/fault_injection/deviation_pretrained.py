@@ -16,9 +16,12 @@ from contextlib import closing
 from pathlib import Path
 from statistics import fmean
 from typing import Any
+lazy from pydoc_data.topics import topics
 
 import torch
 from torch.utils.data import DataLoader, TensorDataset
+lazy from peft import LoraConfig, get_peft_model
+lazy from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
 from elaswave.config import Config, load_command
 from elaswave.errors import BenchError, ConfigError
@@ -41,10 +44,6 @@ STEP_TIMEOUT_S = 30.0
 
 def english_batches() -> list[torch.Tensor]:
     """Return the language reference that comes with Python as batches of tokens."""
-    from pydoc_data.topics import topics
-
-    from transformers import AutoTokenizer
-
     text = " ".join(" ".join(topics.values()).split())
     tokenizer = AutoTokenizer.from_pretrained(REPOSITORY)
     assert tokenizer is not None
@@ -58,9 +57,6 @@ def _adapted_model() -> tuple[Any, torch.optim.Optimizer]:
 
     The model keeps its own dropout of 0.1, and has as much before each adapter.
     """
-    from peft import LoraConfig, get_peft_model
-    from transformers import AutoModelForCausalLM, logging
-
     logging.disable_progress_bar()
     logging.set_verbosity_error()
     pretrained = AutoModelForCausalLM.from_pretrained(REPOSITORY)

@@ -7,12 +7,14 @@ import signal
 import tempfile
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkProcess
 from typing import Any
+
+lazy import torch.distributed as dist
 
 from elaswave.base.clock import Deadline
 from elaswave.base.interfaces import GLOO_VARIABLE, NCCL_VARIABLE
@@ -74,7 +76,7 @@ class ForkedRank:
             time.sleep(left_s)
         return start, values
 
-    def run(self, body: Callable[["ForkedRank"], Any]) -> None:
+    def run(self, body: Callable[[ForkedRank], Any]) -> None:
         """Run `body` as this rank, send its result or traceback to the parent, and wait until that ends all ranks."""
         try:
             self._pipe.send(("done", body(self)))
@@ -111,7 +113,7 @@ def run_ranks(
             for rank in (rank for rank, pipe in enumerate(pipes) if pipe in ready):
                 try:
                     kind, value = pipes[rank].recv()
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     raise BenchError(f"rank {rank} died") from None
                 if kind == "failed":
                     raise BenchError(f"rank {rank}:\n{value}")
@@ -129,7 +131,7 @@ STORE = "ELASWAVE_BENCH_STORE"  # environment variable: the file by which a cont
 
 
 @contextmanager
-def store(**variables: str) -> Iterator[Mapping[str, str]]:
+def store(**variables: str) -> Generator[Mapping[str, str]]:
     """Provide a file store for the rendezvous of ranks; yield their environment, with `variables` in it."""
     with tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder:
         yield {STORE: f"file://{folder}/store", **ON_LOOPBACK, **variables}
@@ -137,7 +139,5 @@ def store(**variables: str) -> Iterator[Mapping[str, str]]:
 
 def connect(rank: int, world: int) -> None:
     """Initialize torch's gloo process group through the `store` that the environment names."""
-    import torch.distributed as dist
-
     timeout = timedelta(seconds=START_TIMEOUT_S)
     dist.init_process_group("gloo", os.environ[STORE], timeout, rank=rank, world_size=world)

@@ -16,7 +16,7 @@ from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from elaswave.base import linux
 from elaswave.base.clock import Deadline
@@ -224,8 +224,6 @@ MONITOR_INTERVAL_S = 0.05
 _JOB_VARIABLES = ("ELASWAVE_", "PET_", "TORCHELASTIC_", "MASTER_", "TORCHFT_")
 """Name prefixes of the environment variables that describe this process or another job."""
 
-Result = TypeVar("Result")
-
 
 class Processes(ExitStack):
     """A temporary folder and the processes that run in it; leaving the context ends the processes and removes it.
@@ -299,7 +297,7 @@ class Processes(ExitStack):
         self._may_end.add(name)
         return self._started[name].poll() if name in self._started else 0
 
-    def wait(self, poll: Callable[[], Result | None], timeout_s: float, what: str) -> Result:
+    def wait[Result](self, poll: Callable[[], Result | None], timeout_s: float, what: str) -> Result:
         """Poll `poll` until it returns something other than None, and return that.
 
         Raises BenchError, with the end of what was printed, when it took too long or a process ended by itself.

@@ -4,7 +4,7 @@ import os
 import secrets
 import signal
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
@@ -322,7 +322,7 @@ START_TIMEOUT_S = 30.0
 
 
 @contextmanager
-def local_node(run_id: str, workers: int, timeouts: Timeouts) -> Iterator[dict[str, str]]:
+def local_node(run_id: str, workers: int, timeouts: Timeouts) -> Generator[dict[str, str]]:
     """Run a job's only node in its own process until the block ends; yields the environment for forked workers.
 
     Call it before this process has started threads. Raises BenchError when the service did not start.

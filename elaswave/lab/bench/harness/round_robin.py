@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from elaswave.errors import BenchError
 from elaswave.lab.bench.harness.forked import START_TIMEOUT_S, ForkedRank, run_ranks
 from elaswave.lab.bench.harness.result import PROGRESS, Measured, Result, complete_repetitions
+lazy from elaswave.launch.worker.late_compiler import import_compiler
 
 WARM_UP_STEPS = 1
 BLOCK_TIMEOUT_S = 60.0
@@ -56,8 +57,6 @@ def time_round_robin(
     of a step, and the mean over workers of their other figures. Raises BenchError, which names the contender that
     failed.
     """
-    from elaswave.launch.worker.late_compiler import import_compiler
-
     import_compiler()
     names = list(contenders)
     timeout_s = len(names) * (START_TIMEOUT_S + repetitions * BLOCK_TIMEOUT_S)

@@ -2,7 +2,7 @@
 
 import os
 import signal
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -44,7 +44,7 @@ def _usages_from(pid: int) -> dict[int, Usage]:
 
 
 @contextmanager
-def watchdog(progress: Progress, check_s: float = CHECK_S) -> Iterator[None]:
+def watchdog(progress: Progress, check_s: float = CHECK_S) -> Generator[None]:
     """Raise BenchError in the main thread, wherever it waits, if the bench hangs within this context.
 
     An alarm signal does that, as benches fork and must have no threads. It also repeats a silent bench's last line.

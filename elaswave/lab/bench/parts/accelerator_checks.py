@@ -29,7 +29,7 @@ import subprocess
 import sys
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from statistics import median
@@ -39,6 +39,15 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy, layer_norm, linear, scaled_dot_product_attention
 from torch.utils.data import DataLoader, TensorDataset
+lazy from transformers import (
+    GPT2Config,
+    GPT2LMHeadModel,
+    LlamaConfig,
+    LlamaForCausalLM,
+    TrainerCallback,
+    TrainingArguments,
+    set_seed,
+)
 
 import elaswave as ew
 from elaswave.base import device as devices
@@ -62,6 +71,7 @@ from elaswave.state.numerics import masked_attention
 from elaswave.state.numerics.attention import CallVariant
 from elaswave.state.numerics.overrides import present_kernel
 from elaswave.state.numerics.threads import pin_threads
+lazy from elaswave.integrations.transformers import Trainer
 
 TIMES = 5
 SLOW_S = 0.01  # a device that takes longer for a product of two matrices of width 1024 gets small sizes
@@ -285,7 +295,7 @@ def step(device: torch.device, contender: str, *, small: bool) -> dict[str, floa
 
 
 @contextmanager
-def _counting_host_syncs(device: torch.device) -> Iterator[Callable[[], float | None]]:
+def _counting_host_syncs(device: torch.device) -> Generator[Callable[[], float | None]]:
     """Yield a function that counts the host's implicit waits for the device; it returns None if that is unknown."""
     count = getattr(torch.get_device_module(device), "host_waits", None)  # a device may count them itself
     if count is not None:
@@ -344,8 +354,6 @@ def _pipeline_steps(config: Config, job: Job) -> Iterator[Any]:
 
 def _llama_steps(config: Config, job: Job) -> Iterator[Any]:
     """Train a tiny Llama in a pipeline, with two documents in every third sample, and yield after each attempt."""
-    from transformers import LlamaConfig, LlamaForCausalLM
-
     torch.manual_seed(0)
     sizes = {"vocab_size": 64, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2}
     llama = LlamaForCausalLM(LlamaConfig(**sizes, num_attention_heads=4, attention_dropout=0.1))
@@ -418,9 +426,6 @@ def _trainer(deepspeed: Any, after_step: Callable[[Job], None]) -> None:
 
     `after_step` is called after each step.
     """
-    from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments, set_seed
-
-    from elaswave.integrations.transformers import Trainer
 
     class After(TrainerCallback):
         def on_step_end(self, *_: Any, **__: Any) -> None:

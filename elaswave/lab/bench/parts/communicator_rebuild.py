@@ -287,7 +287,7 @@ def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str
 def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
     """Return the time of each rebuild of process groups, relative to the in-place edit of our communicator."""
     repaired = {name: measured[name]["recovered_ms"] for name in CONTENDERS}
-    repaired[BEST_PARTIAL] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE]))
+    repaired[BEST_PARTIAL] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE], strict=True))
     ratios = {
         f"{contender} / {EDIT}, {size} ranks": spread(paired_ratios(times_ms, repaired[EDIT]))
         for contender, times_ms in repaired.items()

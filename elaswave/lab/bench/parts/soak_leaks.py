@@ -33,7 +33,7 @@ def sample_process(t: float, pid: int, role: str, recoveries: int) -> Sample | N
     try:
         memory = {"memory_bytes": status["RssAnon"], "shared_bytes": status["RssShmem"]}
         counts = {"files": len(os.listdir(folder / "fd")), "threads": status["Threads"]}
-    except (OSError, KeyError):  # a process that is ending has no memory any more
+    except OSError, KeyError:  # a process that is ending has no memory any more
         return None
     identity = {"t": t, "pid": pid, "role": role, "recoveries": recoveries}
     return {**identity, **memory, **counts}

@@ -6,7 +6,7 @@ then workers sleep until they would have computed.
 """
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import accumulate
@@ -177,7 +177,7 @@ class TimedGroup:
         self._stops = {(op.micro_batch, op.start): op.stop for op in operations}  # the end layer of each
 
     @contextmanager
-    def span(self, part: StepPart, *, micro_batch: int, layer: int, **rest: int) -> Iterator[None]:
+    def span(self, part: StepPart, *, micro_batch: int, layer: int, **rest: int) -> Generator[None]:
         """Make the operation in this context last as long as its layers cost, and count its planned and real time."""
         begin = self.clock()
         cost = self._cumulative_costs[self._stops[micro_batch, layer]] - self._cumulative_costs[layer]

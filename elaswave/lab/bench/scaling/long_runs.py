@@ -8,7 +8,7 @@ cost of a healthy step.
 import math
 import signal
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -114,7 +114,7 @@ def _torchrun_command(folder: Path) -> list[str]:
 
 
 @contextmanager
-def _running_job(command: Sequence[str], variables: Mapping[str, str]) -> Iterator[tuple[Processes, Path]]:
+def _running_job(command: Sequence[str], variables: Mapping[str, str]) -> Generator[tuple[Processes, Path]]:
     """Start a job, and yield its processes and the file in which its workers note each finished step (a `StepRecord`).
 
     torchrun's workers don't end with their agent, so they are watched.

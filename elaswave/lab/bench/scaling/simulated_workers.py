@@ -84,7 +84,7 @@ class SharedTable:
     def __init__(self, nodes: int) -> None:
         self._cells = memoryview(mmap.mmap(-1, 8 * nodes * len(Column))).cast("d")  # float64s, shared with forks
 
-    def row(self, node: int) -> "memoryview[float]":
+    def row(self, node: int) -> memoryview[float]:
         return self._cells[node * len(Column) : (node + 1) * len(Column)]
 
     def column(self, column: Column) -> list[float]:
@@ -94,7 +94,7 @@ class SharedTable:
 class SimulatedNode(NodeService):
     """A node service that simulates its workers' messages in the service's own thread."""
 
-    def start_workers(self, number: int, worker_ids: Sequence[str], row: "memoryview[float]") -> None:
+    def start_workers(self, number: int, worker_ids: Sequence[str], row: memoryview[float]) -> None:
         """Start the service as node `number`, and join its simulated workers. Its figures go to `row`."""
         self._real_host = self.host_id  # for the workers' addresses: a job refuses loopback between hosts
         self.host_id = secrets.token_hex(6)  # as on a host of its own, where no other node sees its process end

@@ -3,7 +3,7 @@
 import logging
 import tempfile
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -44,7 +44,7 @@ from elaswave.state.numerics.threads import pin_threads
 
 
 @contextmanager
-def node_service(name: str, config: Config, workers: int) -> Iterator[Mapping[str, str]]:
+def node_service(name: str, config: Config, workers: int) -> Generator[Mapping[str, str]]:
     """Run a job's node with a folder for its events, and yield the workers' environment.
 
     Call it before this process has threads.

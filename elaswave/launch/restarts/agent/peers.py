@@ -51,7 +51,7 @@ class Peers:
     So nodes that die, come or are cut off are noticed as they are in any job, and only one side of a cut goes on.
     """
 
-    def __init__(self, service: "NodeService") -> None:
+    def __init__(self, service: NodeService) -> None:
         """Give this node an id, under which its agent coordinates restarts of all workers with the other agents."""
         self._service = service
         self.node_id = secrets.token_hex(6)

@@ -37,7 +37,7 @@ class Sample:
     io_bytes: int  # the same
     is_running: bool  # its main thread wants a processor, or waits for a disk
 
-    def is_busy_since(self, before: "Sample", interval_s: float) -> bool:
+    def is_busy_since(self, before: Sample, interval_s: float) -> bool:
         """Return whether the process runs now, or has used notable CPU time or I/O since the sample `before`."""
         has_computed = abs(self.cpu_s - before.cpu_s) >= BUSY_SHARE * interval_s
         return self.is_running or has_computed or abs(self.io_bytes - before.io_bytes) >= BUSY_BYTES_PER_S * interval_s
@@ -168,7 +168,7 @@ def stacks_file(start: int, positions: Sequence[Position]) -> SaveStacks:
 class HangWatch:
     """Watches the processes of one round on this node."""
 
-    def __init__(self, service: "NodeService", round_number: int) -> None:
+    def __init__(self, service: NodeService, round_number: int) -> None:
         """Start hang detection for this node's workers, for one attempt (round) between two restarts of the script."""
         self._service = service
         self._round_number = round_number

@@ -39,7 +39,7 @@ def _read(path: Path) -> ResumeRecord | None:
     """Return the record in a file, or None if it is missing or invalid; an outage of the storage raises OSError."""
     try:
         return from_json(ResumeRecord, json.loads(path.read_text()))
-    except (ValueError, ProtocolError):
+    except ValueError, ProtocolError:
         return None
     except OSError as error:
         if error.errno in patient_reads.OUTAGE_ERRORS:

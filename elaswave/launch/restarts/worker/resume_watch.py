@@ -18,7 +18,7 @@ import signal
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
@@ -154,7 +154,7 @@ class ResumeWatch:
         self._post(replace(self._record, unconfirmed=saved))
 
     @contextlib.contextmanager
-    def saving(self, content: object) -> Iterator[None]:
+    def saving(self, content: object) -> Generator[None]:
         """Watch a `torch.save` to a file in this context, and confirm the checkpoint if the file is a whole one."""
         is_whole_checkpoint = False
         with contextlib.suppress(*UNREADABLE):

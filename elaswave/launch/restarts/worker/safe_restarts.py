@@ -16,6 +16,9 @@ from elaswave.launch.worker.arrival import is_spare
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.launch.worker.node_client import given_local_rank
 from elaswave.run.run_folder import current_run_folder
+lazy from elaswave.launch.restarts.worker.resume_watch import ResumeWatch
+lazy from elaswave.launch.restarts.worker.saves import Saver
+lazy from elaswave.launch.restarts.worker.steps import StepCounter
 
 
 def install(board_path: str) -> None:
@@ -42,10 +45,6 @@ def _watch(board: SharedProgress, rank: int, local_rank: int) -> None:
     Rank 0 checks that a restarted script resumes, each node's first process counts steps, and all processes save
     atomically unless that is switched off.
     """
-    from elaswave.launch.restarts.worker.resume_watch import ResumeWatch
-    from elaswave.launch.restarts.worker.saves import Saver
-    from elaswave.launch.restarts.worker.steps import StepCounter
-
     watch = None
     if rank == 0:
         watch = ResumeWatch(

@@ -10,7 +10,7 @@ import functools
 import io
 import os
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from typing import Any
 
 import torch
@@ -107,7 +107,7 @@ class Saver:
         return True
 
     @contextlib.contextmanager
-    def _posted(self, save: Save) -> Iterator[None]:
+    def _posted(self, save: Save) -> Generator[None]:
         """Show the agent a save as running in this context, so that it delays SIGTERM, or cleans up after a kill."""
         self._running.append(save)
         self._post()

@@ -126,7 +126,7 @@ class ForwardUpdatedParameters:
         if (
             self._motion is _Motion.UNKNOWN
             and marks == self._marks_before
-            and all(map(torch.equal, self._names, self._start_values))
+            and all(map(torch.equal, self._names, self._start_values, strict=False))
         ):
             if number is not None:  # others may be computed by a model in eval() mode
                 self._motion = _Motion.STILL

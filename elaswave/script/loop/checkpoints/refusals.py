@@ -241,7 +241,7 @@ class LateRefusal:
         worker_log.error(f"{saved}. {self._loop.member.checkpoints.advice()}")
 
 
-def _save_if_alive(reference: "weakref.ref[LateRefusal]", error: BaseException) -> None:
+def _save_if_alive(reference: weakref.ref[LateRefusal], error: BaseException) -> None:
     if (refusal := reference()) is not None:
         refusal.save_uncaught(error)
 

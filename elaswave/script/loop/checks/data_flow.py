@@ -12,7 +12,7 @@ remains a warning if it reaches the gradients only after the script has read a n
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -37,7 +37,7 @@ class Operand(NamedTuple):
     """A tensor that an operation has read, or a gradient: the digest of its values, and the call that wrote it."""
 
     digest: str | None
-    writer: "Call | None"  # the last one that wrote its memory; None if that was not in this batch
+    writer: Call | None  # the last one that wrote its memory; None if that was not in this batch
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
@@ -48,7 +48,7 @@ class Call:
     description: str
     signature: str
     operands: Sequence[Operand]
-    earlier_writer: "Call | None"  # of the memory of which it overwrites a part
+    earlier_writer: Call | None  # of the memory of which it overwrites a part
 
 
 class DataFlow(RecordingMode):
@@ -73,7 +73,7 @@ class DataFlow(RecordingMode):
         self.reads: dict[str | None, Call] = {}
 
     @contextmanager
-    def recording(self) -> Iterator[None]:
+    def recording(self) -> Generator[None]:
         """Trace torch's operations within this context, and remove the tracing hooks when it ends."""
         try:
             with super().recording():

@@ -23,7 +23,7 @@ import struct
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -345,7 +345,7 @@ class MainTasks:
         return loop.is_main and main_restart.is_due(loop) and not loop.status.is_recomputing
 
     @contextmanager
-    def standing_in(self) -> Iterator[None]:
+    def standing_in(self) -> Generator[None]:
         """Let the leading worker count as the main one in this context, although it may lack that one's setup.
 
         This is for a task that no successor has done, and that all wait for.

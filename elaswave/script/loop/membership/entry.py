@@ -34,7 +34,7 @@ from elaswave.script.loop.membership.boundaries import Boundaries
 from elaswave.script.loop.steps.optimizer_hooks import OptimizerHooks
 from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.replay.replay import ReplayKind
-from elaswave.script.replay.steps import Offer, Step
+from elaswave.script.replay.steps import Offer
 
 NESTED_LOOPS = "a training begins within another one; end the first before, and evaluate within torch.no_grad()"
 OTHER_DIGITS = (
@@ -202,7 +202,7 @@ class LoopEntry:
         if member.view is not None:
             self._boundaries.begin_training()
 
-    def catch_up(self, position: Position | None, offer: Offer[Step]) -> abc.Generator[Step, None, bool]:
+    def catch_up[Step](self, position: Position | None, offer: Offer[Step]) -> abc.Generator[Step, None, bool]:
         """Replay this loop's past steps from the journal (replay log); return False if that loop is over.
 
         `position` is the one that the script has loaded from a checkpoint of its own, if any. `offer` yields one step.

@@ -7,7 +7,7 @@ its end, so nothing that was agreed is ever rolled back.
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -22,8 +22,6 @@ from elaswave.core.restart import Restart
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import Differs, LaunchError, PeerLost
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
-
-Result = TypeVar("Result")
 
 ACTIVE = "crew"
 """Group of the members that have the state. New members are only in the group of all until they have received it."""
@@ -136,7 +134,7 @@ class ActiveWorkers:
         """Count an agreement, after this worker has completed a collective that all have entered."""
         self.agreements += 1
 
-    def run_together(self, work: Callable[[], Result]) -> Result:
+    def run_together[Result](self, work: Callable[[], Result]) -> Result:
         """Run `work` on all active workers, and repeat it until no member fails before all have finished."""
         while True:
             try:

@@ -10,7 +10,7 @@ stored result counts.
 import linecache
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -85,7 +85,7 @@ class Once:
         self._replayed_calls = Counter[str]()
 
     @contextmanager
-    def computing(self, step: int, pass_number: int, number: int, batch: Any) -> Iterator[None]:
+    def computing(self, step: int, pass_number: int, number: int, batch: Any) -> Generator[None]:
         """Attribute the calls of `step.once` in this context to a batch that the script computes."""
         computation = Computation((step, pass_number, number), batch)
         self._computation = computation

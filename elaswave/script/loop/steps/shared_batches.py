@@ -32,7 +32,7 @@ class BatchTotals(NamedTuple):
         if (numbers := self.miscounted) is not None:
             raise CorruptState(f"the workers have computed the batches {numbers}, and not each of {num_batches} once")
 
-    def store_in(self, batches: "SharedBatches") -> None:
+    def store_in(self, batches: SharedBatches) -> None:
         """Give a step or an evaluation these means and sums. Other names, as of an earlier pass, stay."""
         batches.means |= self.means
         batches.totals |= self.totals

@@ -1,16 +1,14 @@
 """What `job.steps` returns."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from torch.utils.data import IterableDataset
 
 from elaswave.script.data.epochs import LoopRequest
 
-Step = TypeVar("Step")
 
-
-class Steps(Iterator[Step], Generic[Step]):
+class Steps[Step](Iterator[Step]):
     """The steps of a loop, and with `len()` their number, for schedulers and progress bars.
 
     `on_entry` is called whenever the script begins to iterate over them.

@@ -261,9 +261,11 @@ class ContainerNode(Node):
         """Return the positions of the new and changed attributes, and drop the attributes that are gone."""
         positions = range(len(names))
         if names == self.names:
-            changed = compress(positions, map(ne, identities, self.identities))
+            changed = compress(positions, map(ne, identities, self.identities, strict=True))
             return (
-                [*changed] if kinds == self.kinds else [*{*changed, *compress(positions, map(ne, kinds, self.kinds))}]
+                [*changed]
+                if kinds == self.kinds
+                else [*{*changed, *compress(positions, map(ne, kinds, self.kinds, strict=True))}]
             )
         before = dict(zip(self.names, zip(self.identities, self.kinds, strict=True), strict=True))
         changed = [index for index in positions if before.pop(names[index], None) != (identities[index], kinds[index])]
@@ -403,9 +405,9 @@ class ContainerNode(Node):
             if entries and (new_ids := [*map(id, entries)])[: len(old_ids) - start] != (
                 old_ids_from_start := old_ids[start:].tolist()
             ):
-                changed += compress(positions, map(ne, new_ids, old_ids_from_start))
+                changed += compress(positions, map(ne, new_ids, old_ids_from_start, strict=False))
         if self.value_kinds and [*map(type, values)] != self.value_kinds:
-            changed += compress(positions, map(ne, map(type, values), self.value_kinds))
+            changed += compress(positions, map(ne, map(type, values), self.value_kinds, strict=False))
         if changed:
             changed = sorted({*changed})
         changed += positions[len(self.values) - start :]

@@ -13,7 +13,7 @@ _memcmp = ctypes.PyDLL(None).memcmp  # such a call holds the GIL
 _memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 
 
-def _has_ids_in_memory(entries: list[Any], ids: "array[int]") -> bool:
+def _has_ids_in_memory(entries: list[Any], ids: array[int]) -> bool:
     """Return whether a list begins with the objects of these ids, by comparing its memory with them."""
     count = len(ids)
     ids_address = ids.buffer_info()[0]
@@ -23,7 +23,7 @@ def _has_ids_in_memory(entries: list[Any], ids: "array[int]") -> bool:
     return length.value >= count and _memcmp(start, ids_address, count * ID_BYTES) == 0
 
 
-def _has_ids(entries: list[Any], ids: "array[int]") -> bool:
+def _has_ids(entries: list[Any], ids: array[int]) -> bool:
     return array("Q", map(id, list.__getitem__(entries, slice(len(ids))))) == ids
 
 

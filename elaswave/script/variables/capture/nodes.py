@@ -44,7 +44,7 @@ class Scan:
     """
 
     def __init__(
-        self, number: int, owners: dict[int, "Node"], kept: Collection[int], *, is_limited: bool, splits_dicts: bool
+        self, number: int, owners: dict[int, Node], kept: Collection[int], *, is_limited: bool, splits_dicts: bool
     ) -> None:
         """Begin a pass over the script's variables that has found no changes yet.
 
@@ -81,7 +81,7 @@ class Scan:
         """
         return type(key) is int and (key in self.owners or key in self._kept)
 
-    def add_part(self, holder: "Node", step: str | int, thing: Any, *, is_first: bool) -> None:
+    def add_part(self, holder: Node, step: str | int, thing: Any, *, is_first: bool) -> None:
         """Queue an object that needs a node; `is_first`: its holder is being scanned for the first time."""
         self.activity += 1
         is_baseline = is_first and holder.born == BASELINE

@@ -45,7 +45,7 @@ def text_of(value: Any) -> str:
         return UNKNOWN
     try:
         return json.dumps(value if value is None or kind in states.SIMPLE else states.pack(value, []))
-    except (ConfigError, ValueError):  # such as a slice of tensors
+    except ConfigError, ValueError:  # such as a slice of tensors
         return UNKNOWN
 
 
@@ -91,7 +91,7 @@ class Staged:
     """
 
     size: int
-    earlier: "Staged | None" = None
+    earlier: Staged | None = None
     is_optional: bool = False
     is_wanted: bool = True
     data: bytes | None = None
@@ -259,7 +259,7 @@ class Record:
         """Whether the value is an object that was made anew, as a batch or a loss is, and no number or running sum."""
         return not (self.is_lasting or self.head.startswith('["value"'))
 
-    def has_value_of(self, other: "Record") -> bool:
+    def has_value_of(self, other: Record) -> bool:
         if self.head != other.head or self.data != other.data or len(self.entries) != len(other.entries):
             return False
         return not self.entries or self.digest_of_entries() == other.digest_of_entries()
@@ -381,7 +381,7 @@ class RankValues:
         ]
         return _framed([True, [], [*self.left_out], rows], (record.data for record in records.values()))
 
-    def differing(self, other: "RankValues", paths: Iterable[str] | None = None) -> set[str]:
+    def differing(self, other: RankValues, paths: Iterable[str] | None = None) -> set[str]:
         """Return the paths that have another value in `other`, or that only one of the two has."""
         paths = self.records.keys() | other.records.keys() if paths is None else paths
         records, other_records = self.records, other.records

@@ -383,7 +383,7 @@ def _part(holder: Any, step: Any) -> Any:
         return objects.attributes_of(holder).get(step, MISSING)
     try:
         return _entry(holder, _key(holder, step))
-    except (IndexError, ValueError, ElasWaveError):  # such as a key of an enumeration that this process lacks
+    except IndexError, ValueError, ElasWaveError:  # such as a key of an enumeration that this process lacks
         return MISSING
 
 

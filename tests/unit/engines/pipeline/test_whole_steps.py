@@ -124,7 +124,7 @@ def test_optimizers_give_the_bits_of_plain_torch(case: str):
                 stepped.step()
     net, optimizers, schedulers = build(ACCEPTED[case])
     train(net, optimizers, schedulers)
-    assert all(map(torch.equal, net.parameters(), plain.parameters()))
+    assert all(map(torch.equal, net.parameters(), plain.parameters(), strict=True))
 
 
 REFUSED = {

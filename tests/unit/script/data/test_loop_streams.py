@@ -100,7 +100,7 @@ def test_a_stream_is_read_on_from_what_others_have_told(make, kind, told, proces
     later.resume({"stream": known})
     for number in range(34, 36):
         found, same = (torch.utils._pytree.tree_leaves(one) for one in (later.get((0, number)), expected[number]))
-        assert all(map(torch.equal, found, same))
+        assert all(map(torch.equal, found, same, strict=True))
     later.close()
 
 

@@ -19,7 +19,7 @@ import elaswave
 
 BATCHES_PER_STEP = 3
 STEPS = 8
-FEATURES: dict[str, Callable[["Training"], None]] = {}
+FEATURES: dict[str, Callable[[Training], None]] = {}
 
 
 class Training:

@@ -88,7 +88,7 @@ def test_another_run_replaces_a_checkpoint_of_the_same_step_or_leaves_it_whole(k
     try:
         save(kind, mount, 5, "bb")
         expected = "bb"
-    except (OSError, AssertionError):
+    except OSError, AssertionError:
         assert limits.overwrite
         expected = "a"
     newest = resume(kind, mount)

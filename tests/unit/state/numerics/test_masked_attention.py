@@ -103,7 +103,7 @@ def test_after_a_failed_trial_the_pass_stays_whole(fault, kernel):
     kernel.fault = fault
     first = gradients(attend, CAUSAL)
     kernel.batches.clear()
-    assert all(map(torch.equal, first, gradients(attend, CAUSAL)))
+    assert all(map(torch.equal, first, gradients(attend, CAUSAL), strict=True))
     assert kernel.batches == [(2, LENGTH)]
 
 

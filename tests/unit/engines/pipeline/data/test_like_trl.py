@@ -92,7 +92,7 @@ def test_every_template_of_trl_trains_each_answer_and_no_question(tmp_path):
         for chat in (ROUND, ROUNDS, THOUGHTS, CALLS):
             try:
                 text, spans = template.text_and_answers(chat, None, 0)
-            except (jinja2.TemplateError, TypeError):  # the template takes no tools, or their arguments as a text
+            except jinja2.TemplateError, TypeError:  # the template takes no tools, or their arguments as a text
                 assert chat is CALLS, file.name
                 continue
             trained = "".join(text[start:stop] for start, stop in spans)

@@ -115,7 +115,7 @@ def test_a_change_in_place_shows_in_all_tensors_that_share_the_memory(across):
 @both_ways
 def test_a_deep_net_may_pass_on_all_its_features(across):
     features = [torch.full((2, 256, 14, 14), float(number)) for number in range(90)]
-    assert all(map(torch.equal, across(features), features))
+    assert all(map(torch.equal, across(features), features, strict=True))
 
 
 UNSENDABLE = {

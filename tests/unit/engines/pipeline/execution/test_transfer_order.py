@@ -86,7 +86,7 @@ def test_no_timetable_deadlocks_if_sends_block(job: tuple[Config, View, Profile]
     for tasks in plan.tasks, remaining_tasks(plan, missing, profile.costs), (data.draw(st.sampled_from(plan.tasks)),):
         schedules = [LocalSchedule(plan, tasks, member, config.parallelism, profile.costs) for member in members]
         lists = [own.operations for own in schedules]
-        orders = [*map(own_transfers, schedules, members)]
+        orders = [*map(own_transfers, schedules, members, strict=True)]
         for member, ops, order in zip(members, lists, orders, strict=True):
             ends = [end for op in ops for end in (needed_by(op, member), sent_by(op, member)) if end is not None]
             assert sorted(order, key=repr) == sorted(ends, key=repr)
