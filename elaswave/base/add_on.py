@@ -16,7 +16,7 @@ class AddOn:
 
     Attributes:
         parts: the modules that the product calls, by name.
-        tested: for each framework's package, its oldest tested minor release and its newest tested version.
+        tested: for each framework's package, its tested version.
         launchers: what follows `python` in commands that run torchrun's agent, and take its `--rdzv-backend`.
         rank_at_import: packages that read their rank when they are imported, so that each worker imports them itself.
         direct_use: matches source code that imports more of a framework than its tools, which many libraries import.
@@ -34,7 +34,7 @@ class AddOn:
     """
 
     parts: Mapping[str, str] = field(default_factory=dict)
-    tested: Mapping[str, tuple[tuple[int, int], str]] = field(default_factory=dict)
+    tested: Mapping[str, str] = field(default_factory=dict)
     launchers: tuple[tuple[str, ...], ...] = ()
     rank_at_import: frozenset[str] = frozenset()
     direct_use: re.Pattern[bytes] = NOWHERE

@@ -96,12 +96,10 @@ TORCHRUN_INTERNALS = Patch(
         "torch.distributed.elastic.multiprocessing.tail_log:TailLog.{_name, _dst, _log_files, _log_line_prefixes, "
         "_finished_events}",
         "torch:{cuda._is_in_bad_fork, xpu._is_in_bad_fork}",
+        "torch.distributed.elastic.multiprocessing.api:PContext._tail_logs",
+        "torch.distributed.elastic.multiprocessing.api:SubprocessContext._numa_options",
+        "torch.distributed.elastic.multiprocessing.tail_log:TailLog._log_line_filter",
     ),
-    since={
-        "torch.distributed.elastic.multiprocessing.api:PContext._tail_logs": (2, 10),
-        "torch.distributed.elastic.multiprocessing.api:SubprocessContext._numa_options": (2, 10),
-        "torch.distributed.elastic.multiprocessing.tail_log:TailLog._log_line_filter": (2, 10),
-    },
     reason="The agent restarts single workers, and forwards their output.",
     tested="torch",
     switch="`ELASWAVE_FORCE_SUPERVISE=1` gives each worker a supervisor process instead, as a missing name does.",
@@ -158,10 +156,10 @@ FSDP_INTERNALS = Patch(
         "_to_unsharded, _all_gather_result, _all_gather_comm, _reduce_scatter_comm, _all_reduce_hook}",
         "torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam.{_orig_size, _sharding_spec, _sharded_param_data, "
         "_sharded_local_tensor, _unsharded_param, _unsharded_dtensor_spec}",
+        "torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam._sharding_spec_by_dtype",
     ),
-    since={"torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam._sharding_spec_by_dtype": (2, 15)},
     reason="Resharding in place sets the fields of FSDP2, of device meshes and of DTensors.",
-    tested="torch for fully_shard",
+    tested="torch",
     switch="Only in a job that uses `fully_shard` or `job.mesh`; run the script unedited instead.",
 )
 

@@ -13,15 +13,7 @@ from pathlib import Path
 
 from elaswave.base import tried_sources
 from elaswave.base.foreign_code import exists, source_digest
-from elaswave.base.releases import (
-    Release,
-    all_tested,
-    as_chosen,
-    distribution_of,
-    install_advice,
-    installed,
-    release_of,
-)
+from elaswave.base.releases import as_chosen, distribution_of, install_advice, installed, is_tested
 from elaswave.errors import NotElastic
 
 PACKAGE = Path(__file__).parents[1]
@@ -40,17 +32,15 @@ class Patch:
             of a module.
         reads: private names and internals that it relies on, in the same form; `Class.{_a, _b}` stands for several.
             An attribute of instances is named with the class or function that assigns it.
-        since: further `reads` that older releases lack, each with the release from which it is required.
         rewrites: methods in whose place our own code runs, each with the digests of its tested sources.
         reason: what would go wrong without the patch.
-        tested: the key of `releases.all_tested` with the releases that it was tested with.
+        tested: the package that it depends on, a key of `releases.all_tested`.
         switch: how to turn it off, and what that costs.
     """
 
     name: str
     replaces: tuple[str, ...] = ()
     reads: tuple[str, ...] = ()
-    since: Mapping[str, Release] = field(default_factory=dict)
     rewrites: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     reason: str
     tested: str
@@ -58,7 +48,7 @@ class Patch:
 
     @property
     def package(self) -> str:
-        return self.tested.split()[0]
+        return self.tested
 
     @property
     def remedy(self) -> str:
@@ -67,7 +57,7 @@ class Patch:
     @property
     def targets(self) -> Iterator[str]:
         """The names of all that the patch rewrites, replaces or reads, with groups in braces expanded."""
-        return map(as_chosen, _expanded(*self.rewrites, *self.replaces, *self.reads, *self.since))
+        return map(as_chosen, _expanded(*self.rewrites, *self.replaces, *self.reads))
 
     def for_classes(self, names: Container[str]) -> Patch:
         """Return a copy of the patch that requires the private names of only these classes, the ones in use.
@@ -78,16 +68,15 @@ class Patch:
         def is_wanted(target: str) -> bool:
             return target.partition(":")[2].partition(".")[0] in names
 
-        since = {target: release for target, release in self.since.items() if is_wanted(target)}
-        return replace(self, reads=tuple(filter(is_wanted, self.reads)), since=since)
+        return replace(self, reads=tuple(filter(is_wanted, self.reads)))
 
     def is_tested_with(self, version: str) -> bool:
-        return all_tested()[self.tested].include(release_of(version))
+        return is_tested(self.tested, version)
 
     def problem(self) -> str | None:
         """Return why the installed release doesn't fit the patch, or None. This may import the targets' modules."""
         for target in self.targets:
-            if not exists(target) and self._is_required(target):
+            if not exists(target):
                 if installed(self.package) is None:
                     return f"is not installed, but elaswave's patch {self.name} needs it"
                 return f"has no {target.replace(':', '.')}, which elaswave's patch {self.name} needs"
@@ -108,11 +97,6 @@ class Patch:
         installed_digests = {target: source_digest(as_chosen(target)) for target in self.rewrites}
         untested = [target for target, digests in self.rewrites.items() if installed_digests[target] not in digests]
         return [f"{target.replace(':', '.')}-{installed_digests[target]}" for target in untested]
-
-    def _is_required(self, target: str) -> bool:
-        """Return whether the installed release must have a target, which `since` may require only of later releases."""
-        release = release_of(installed(self.package) or "0.0")
-        return all(release >= first for group, first in self.since.items() if target in _expanded(group))
 
     def error(self, problem: str) -> NotElastic:
         remedy = TRY_IT if problem == UNTESTED else self.remedy

@@ -19,16 +19,7 @@ from elaswave.base.file_lock import LEASE_S
 from elaswave.base.formatting import size
 from elaswave.base.patches import TRY_IT, UNTESTED, declared_patches
 from elaswave.base.plugins import add_on_part
-from elaswave.base.releases import (
-    PYTHON,
-    TORCH,
-    TORCH_FOR_FSDP,
-    TRANSFORMERS_REMEDY,
-    all_tested,
-    installed,
-    release_of,
-    transformers_problem,
-)
+from elaswave.base.releases import installed, is_tested, requirement
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
 from elaswave.cli.machine import NOBODY_LISTENS, Machine, inspect_machine
@@ -41,11 +32,7 @@ from elaswave.launch.launch_settings import seeds_of
 from elaswave.run import run_folder
 from elaswave.run.run_folder import PARENT_VARIABLE, RUNS
 from elaswave.state.checkpoint.storage import Abilities
-lazy from elaswave.cli import (  # these need torch
-    burn_in,  # needs torch
-    doctor_gpus,
-    doctor_report,
-)
+lazy from elaswave.cli import burn_in, doctor_gpus, doctor_report  # these need torch
 lazy from elaswave.cli.doctor_report import REPORT_FILE, write_report  # needs torch
 
 OPEN_FILES_MIN = 256  # with fewer, a job of some dozen workers can't connect all of them
@@ -111,10 +98,6 @@ def patch_findings() -> Iterator[Finding]:
     for patch, version in patches:
         if patch.is_tested_with(version):
             problem = patch.changed_source()
-        elif (
-            all_tested()[patch.tested] is TORCH_FOR_FSDP
-        ):  # unused with an untested torch; see the `fully_shard` finding
-            problem = None
         else:  # CUDA's patches aren't probed, as a torch for CPUs lacks their targets
             problem = (patch.name not in CUDA_PATCHES and patch.problem()) or "is not tested"
         if problem:
@@ -127,11 +110,8 @@ def patch_findings() -> Iterator[Finding]:
 
 def _software(machine: Machine) -> Iterator[Finding]:
     """Yield the findings about Python, torch, the torchrun plug-in, the compiled parts, and the accelerators."""
-    version = ".".join(map(str, machine.python))
-    tested = "" if PYTHON.include(machine.python) else f"{version}, not tested"
-    check = _failure_if if machine.python < PYTHON.oldest else _warning_if
-    yield check("python", tested, f"use Python {PYTHON}", version)
-    remedy = f"pip install '{TORCH_FOR_FSDP.requirement('torch')}'"
+    yield Finding("python", Level.OK, machine.python)
+    remedy = f"pip install '{requirement('torch')}'"
     if machine.torch is None:
         why = machine.torch_problem
         if why is None:
@@ -142,12 +122,8 @@ def _software(machine: Machine) -> Iterator[Finding]:
     if machine.torch_problem is not None:
         yield Finding("torch", Level.FAILURE, machine.torch, machine.torch_problem)
         return
-    release = release_of(machine.torch)
-    yield _warning_if("torch", "" if TORCH.include(release) else f"{machine.torch}, not tested", remedy, machine.torch)
-    problem = "" if TORCH_FOR_FSDP.include(release) else f"is refused: it needs torch {TORCH_FOR_FSDP}"
-    yield _warning_if("fully_shard", problem, remedy, "works with this torch")
-    if problem := transformers_problem(machine.transformers, machine.torch):
-        yield Finding("transformers", Level.WARNING, f"{machine.transformers} {problem}", TRANSFORMERS_REMEDY)
+    problem = "" if is_tested("torch", machine.torch) else f"{machine.torch}, not tested; fully_shard is refused"
+    yield _warning_if("torch", problem, remedy, machine.torch)
     problem = "" if "elaswave" in machine.handlers else "torchrun does not find it"
     remedy = "run `pip install .` in ElasWave's clone, with the pip of torchrun's environment"
     yield _failure_if("torchrun plug-in", problem, remedy, "--rdzv-backend=elaswave")

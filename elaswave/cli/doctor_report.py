@@ -24,7 +24,7 @@ def write_report(
     path: Path, entries: Mapping[str, Any], words: Sequence[str], environment: Mapping[str, str]
 ) -> dict[str, Any]:
     """Write and return a report with these entries and the releases, without the secrets of a command."""
-    packages = sorted({name.split()[0] for name in all_tested()})
+    packages = sorted(all_tested())
     releases = {"elaswave": VERSION, **{package: installed(package) for package in packages}}
     cleaned = partial(without_secrets, words=words, environment=environment)
     report = tree_map_only(str, cleaned, {**entries, "releases": releases})

@@ -3,6 +3,7 @@
 import ctypes
 import fcntl
 import os
+import platform
 import resource
 import shutil
 import socket
@@ -16,7 +17,7 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
-from elaswave.base import linux, processes, releases
+from elaswave.base import linux, processes
 from elaswave.base.child_process import ChildProcess
 from elaswave.base.clock import Deadline
 from elaswave.base.kernels.library import LOOPS, SCHEDULING, SEAL, load
@@ -73,13 +74,10 @@ def _fact(look: Callable[[], Any]) -> Any:
 class Machine:
     """Facts about a machine; None where the system doesn't report them, and for no limit. No problem is `''`."""
 
-    python: tuple[int, int] = sys.version_info[:2]
+    python: str = platform.python_version()
     torch: str | None = None  # version of the installed one
     torch_problem: str | None = None  # why it can't be used at all
-    transformers: str | None = _fact(lambda: releases.installed("transformers"))  # its version
-    missing_torch_names: tuple[
-        str, ...
-    ] = ()  # names inside torch that the launcher needs and that are missing, one line each
+    missing_torch_names: tuple[str, ...] = ()  # names inside torch that the launcher needs, one line each
     has_gloo: bool = False
     has_nccl: bool = False
     accelerators: tuple[tuple[str, int], ...] = ()  # kind and memory size of each that torch finds
@@ -109,9 +107,7 @@ class Machine:
     memory_bytes: int | None = _fact(lambda: memory_limit())  # limit of this container or other control group
     shared_bytes: int | None = _fact(lambda: shutil.disk_usage(SHARED_MEMORY).total if SHARED_MEMORY.exists() else None)
     locked_bytes: int | None = _fact(lambda: soft_limit(resource.RLIMIT_MEMLOCK))  # of locked memory per process
-    cores: int = _fact(
-        lambda: len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    )
+    cores: int = _fact(lambda: len(os.sched_getaffinity(0)))
     cpu_quota: float | None = _fact(lambda: cpu_quota())  # CPU quota of the control group, in cores
     temporary_problem: str = _fact(lambda: _error_of(tempfile.gettempdir))  # why temporary files can't be created
     folder: str  # parent of run folders

@@ -10,7 +10,6 @@ from elaswave.base import releases
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
-from elaswave.base.releases import TRANSFORMERS_REMEDY, transformers_problem
 from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
 from elaswave.config.training import Source
 from elaswave.engines.pipeline import footprint
@@ -48,16 +47,12 @@ def check_size(workers: int, spares: int | None, agents: int | None = None, host
 def check_torch(command: Sequence[str]) -> None:
     """Refuse a script that can't work with the installed torch; this imports neither."""
     torch_version = releases.installed("torch")
-    if torch_version is None or releases.TORCH_FOR_FSDP.include(releases.release_of(torch_version)):
+    if torch_version is None or releases.is_tested("torch", torch_version):
         return
     with closing(StartedScript(command)) as script:
         modules = script.imports.modules
     if script.imports.uses_elaswave and any(name.endswith(".fully_shard") for name in modules):
         releases.check_torch_for_fsdp(torch_version)
-    if any(name.partition(".")[0] == "transformers" for name in modules):
-        version = releases.installed("transformers")
-        if problem := transformers_problem(version, torch_version):
-            raise ConfigError("transformers", version, f"{problem}: {TRANSFORMERS_REMEDY}")
 
 
 def check_config(config: Config) -> None:

@@ -53,8 +53,8 @@ TRAINER_INTERNALS = Patch(
         "transformers.modeling_utils:PreTrainedModel._tp_size",
         "accelerate.state:GradientState.{_add_dataloader, _remove_dataloader}",
         "transformers.integrations.integration_utils:{WandbCallback._initialized, MLflowCallback._initialized}",
+        "transformers.trainer:Trainer._initial_global_step",
     ),
-    since={"transformers.trainer:Trainer._initial_global_step": (5, 19)},
     rewrites={
         "transformers.trainer:Trainer._run_epoch": (
             "edb2b621",
@@ -105,11 +105,9 @@ TRL_INTERNALS = Patch(
         "_buffered_inputs, _step, _last_loaded_step, _logs, _metrics, _total_train_tokens}",
         "trl.experimental.online_dpo.online_dpo_trainer:OnlineDPOTrainer.{_calculate_rewards_from_functions, "
         "_generate_vllm_server, _move_model_to_vllm, _last_loaded_step}",
+        "trl.trainer.dpo_trainer:DPOTrainer.{_metrics, _total_train_tokens}",
+        "trl.trainer.kto_trainer:KTOTrainer.{_metrics, _total_train_tokens}",
     ),
-    since={
-        "trl.trainer.dpo_trainer:DPOTrainer.{_metrics, _total_train_tokens}": (1, 9),
-        "trl.trainer.kto_trainer:KTOTrainer.{_metrics, _total_train_tokens}": (1, 9),
-    },
     reason="Completions and metrics are shared between workers. Only the names of the trainer in use are checked.",
     tested="trl",
     switch="`ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",

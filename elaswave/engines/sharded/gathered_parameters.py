@@ -25,7 +25,7 @@ GATHERED_PARAMETERS = Patch(
     name="gathered-parameters",
     reads=("torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.unshard",),
     reason="Within `GatheredParameters`, a sharded parameter has a subclass that passes all calls on to a whole copy.",
-    tested="torch for fully_shard",
+    tested="torch",
     switch="Only in a script that asks for ZeRO-3; `ELASWAVE_OWN_PROCESSES=1` leaves it as it is.",
 )
 NAME = "GatheredParameters"

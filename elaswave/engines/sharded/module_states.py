@@ -20,7 +20,7 @@ STATE_HOOKS = Patch(
     name="state-hooks",
     reads=("torch.nn:Module._register_state_dict_hook", "torch.nn:Module._register_load_state_dict_pre_hook"),
     reason="Hooks of `state_dict()` that gather or copy sharded parameters are hidden while a snapshot is taken.",
-    tested="torch for fully_shard",
+    tested="torch",
     switch="Only for a sharded model with such hooks; convert its state outside of `state_dict()` instead.",
 )
 

@@ -46,7 +46,7 @@ SHARDED_OPERATIONS = Patch(
         "Norms, sums and random numbers of sharded tensors would depend on the number of workers, and gathers and "
         "saves would wait for a failed one. `async_save` blocks. Copies of a parameter's shard are looked for."
     ),
-    tested="torch for fully_shard",
+    tested="torch",
     switch="Only in a job that uses `fully_shard` or `job.mesh`; run the script unedited instead.",
 )
 

@@ -8,7 +8,7 @@ from inspect import Parameter
 from elaswave.base.foreign_code import signature_of
 from elaswave.base.log import log
 from elaswave.base.patches import Patch, in_use
-from elaswave.base.releases import all_tested, installed
+from elaswave.base.releases import installed, requirement
 from elaswave.base.tried_sources import has_passed
 from elaswave.launch.worker.arrival import starts_as_main
 
@@ -34,7 +34,7 @@ def _warn_once(package: str, version: str) -> None:
     """Log that a release is not tested, and either that it has passed the doctor, or which releases are tested."""
     sources = [source for patch in in_use.values() if patch.package == package for source in patch.untested_sources()]
     is_tried = any(map(has_passed, sources))
-    advice = "it has passed `elaswave doctor`" if is_tried else f"{all_tested()[package].requirement(package)} is"
+    advice = "it has passed `elaswave doctor`" if is_tried else f"{requirement(package)} is"
     if starts_as_main():
         log.warning(f"{package} {version} is not tested with this release; {advice}")
 

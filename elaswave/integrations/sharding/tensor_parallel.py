@@ -25,12 +25,12 @@ from elaswave.script.loop.steps.shared_batches import has_process_group
 
 TENSOR_PARALLEL_MODELS = Patch(
     name="tensor-parallel-models",
-    since={
-        "transformers.distributed.mixin:initialize_distributed_mesh": (5, 27),
-        "transformers.distributed.utils:TransformersDeviceMesh": (5, 27),
+    reads=(
+        "transformers.distributed.mixin:initialize_distributed_mesh",
+        "transformers.distributed.utils:TransformersDeviceMesh",
         "transformers.distributed.mixin:DistributedMixin.{gather_sharded_state_dict_for_save, "
-        "barrier_after_gathered_checkpoint_save, _mesh_manager, _tp_size}": (5, 27),
-    },
+        "barrier_after_gathered_checkpoint_save, _mesh_manager, _tp_size}",
+    ),
     reason=(
         "`from_pretrained` would create a process group of fixed size for tensor parallelism, so the function that "
         "makes its mesh is replaced. Such a model's `save_pretrained` gets whole weights, and waits for nobody."

@@ -39,7 +39,7 @@ ZERO_PARAMETERS = Patch(
         "Scripts and DeepSpeed's accessors recognise its parameters by attributes such as `ds_id`, which `DTensor` and "
         "`Parameter` get. `torch.save` would write a shard in place of a weight."
     ),
-    tested="torch for fully_shard",
+    tested="torch",
     switch="Only in a script that asks for ZeRO; `ELASWAVE_OWN_PROCESSES=1` leaves it as it is.",
 )
 PARTITIONING = "deepspeed.runtime.zero.partition_parameters"

@@ -14,7 +14,7 @@ import torch
 
 from elaswave.base.foreign_code import resolve, signature_of
 from elaswave.base.internals import TORCHRUN_INTERNALS
-from elaswave.base.releases import TORCH, release_of
+from elaswave.base.releases import TESTED, release_of, requirement
 
 FORCE_SUPERVISE = "ELASWAVE_FORCE_SUPERVISE"  # set to 1 to use supervisors although the agent could be replaced
 
@@ -63,9 +63,9 @@ REQUIREMENTS = (
 
 
 def why_too_old() -> str | None:
-    if release_of(torch.__version__) >= TORCH.oldest:
+    if release_of(torch.__version__) >= release_of(TESTED["torch"]):
         return None
-    return f"torch {torch.__version__} is too old for --rdzv-backend=elaswave; install torch {TORCH}"
+    return f"torch {torch.__version__} is too old for --rdzv-backend=elaswave; pip install '{requirement('torch')}'"
 
 
 def problems(requirements: tuple[Requirement, ...] = REQUIREMENTS) -> list[str]:

@@ -25,7 +25,7 @@ from elaswave.state.numerics.overrides import Arguments, Kernel, Overrides, oper
 
 FAST_ATTENTION = Patch(
     name="fast-attention",
-    since={"torch.nn.attention._registry:_FLASH_ATTENTION_IMPLS": (2, 10)},
+    reads=("torch.nn.attention._registry:_FLASH_ATTENTION_IMPLS",),
     reason=(
         "FlashAttention 3 or 4 is registered within an implementation of elaswave's, which leaves to torch's own "
         "kernel the calls that it refuses, or for which it doesn't repeat its bits."

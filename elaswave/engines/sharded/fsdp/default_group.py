@@ -23,7 +23,7 @@ FSDP_RESHARDING = Patch(
         "torch can't reshard a model in place. This sets the private fields of FSDP2's units, device meshes and "
         "DTensors, changes their classes, and searches the heap for them."
     ),
-    tested="torch for fully_shard",
+    tested="torch",
     switch="Only in a job that uses `fully_shard` or `job.mesh`; run the script unedited instead.",
 )
 

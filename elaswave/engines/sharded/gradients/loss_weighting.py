@@ -33,7 +33,7 @@ WEIGHTED_BACKWARD = Patch(
         "With context or expert parallelism, a backward pass mixes the gradients of several batches, so it begins "
         "with its batch's weight. After a failure its errors are dropped, as it may recompute other shapes."
     ),
-    tested="torch for fully_shard",
+    tested="torch",
     switch="Only with a mesh dimension named `cp`, `sp` or `ep`; run the script unedited instead.",
 )
 UNCHECKED_WEIGHTS = (

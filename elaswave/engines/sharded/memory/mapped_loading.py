@@ -27,7 +27,7 @@ MAPPED_LOADING = Patch(
         "`fully_shard` would copy whole parameters to the GPU before it cuts them, and forget which files they came "
         "from, so that frozen weights needed snapshots."
     ),
-    tested="torch for fully_shard",
+    tested="torch",
     switch="Only for parameters that are mapped from files: clone them before `fully_shard`.",
 )
 
