@@ -230,8 +230,7 @@ def test_the_code_of_the_lower_layers_names_no_framework():
 
 def test_the_tests_have_no_packages_and_no_two_files_of_one_name():
     files = sorted((ROOT / "tests").rglob("*.py"))
-    stand_in = ROOT / "tests/support/fake_vllm"  # for a package, so it is one
-    assert [name_of(path) for path in files if path.name == "__init__.py" and stand_in not in path.parents] == []
+    assert [name_of(path) for path in files if path.name == "__init__.py"] == []
     names = [path.name for path in files if path.name.startswith("test_")]
     assert sorted(names) == sorted(set(names))
 

@@ -10,9 +10,9 @@ A gloo group can't be repaired or interrupted, so the survivors of a failure aba
 NCCL's reductions overlap with the backward pass; for 16-bit parameters the all-gather follows that pass. A step that a
 failure or an error of the group interrupts is finished over the built-in transport.
 
-`NCCL_RUNTIME_CONNECT` is 0, so that groups connect in the background; with TRL's generation servers it is 1, as vLLM
-must have the same value. The job's groups use `TORCH_NCCL_ASYNC_ERROR_HANDLING=0`, so that an error ends no worker. An
-empty `NCCL_ALGO` allows NVLS, which torch 2.16 excludes in deterministic mode.
+`NCCL_RUNTIME_CONNECT` is 0, so that groups connect in the background. The job's groups use
+`TORCH_NCCL_ASYNC_ERROR_HANDLING=0`, so that an error ends no worker. An empty `NCCL_ALGO` allows NVLS, which torch
+2.16 excludes in deterministic mode.
 
 gloo listens at the same address as the built-in transport. An operation of gloo that all workers have begun may take
 30 s, and then counts as an error of the group.
@@ -64,10 +64,9 @@ GROUP_SETTINGS = {
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # otherwise, after an error, it sleeps a minute for each operation
 }
 """Environment variables that torch reads when a process group is made; the script's own groups keep their settings."""
-RUNTIME_CONNECT = "NCCL_RUNTIME_CONNECT"
 NCCL_SETTINGS = {
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(int(FORM_TIMEOUT_S)),
-    RUNTIME_CONNECT: "0",  # otherwise a step's first large sum connects, and can't hear of a lost member
+    "NCCL_RUNTIME_CONNECT": "0",  # otherwise a step's first large sum connects, and can't hear of a lost member
 }
 
 Launch = Callable[[], dist.Work]

@@ -103,29 +103,10 @@ TRL_INTERNALS = Patch(
         "_step, _last_loaded_step, _logs, _metrics, _total_train_tokens}",
         "trl.trainer.distillation_trainer:DistillationTrainer.{_generate_and_score_completions, _prepare_inputs, "
         "_buffered_inputs, _step, _last_loaded_step, _logs, _metrics, _total_train_tokens}",
-        "trl.experimental.online_dpo.online_dpo_trainer:OnlineDPOTrainer.{_calculate_rewards_from_functions, "
-        "_generate_vllm_server, _move_model_to_vllm, _last_loaded_step}",
         "trl.trainer.dpo_trainer:DPOTrainer.{_metrics, _total_train_tokens}",
         "trl.trainer.kto_trainer:KTOTrainer.{_metrics, _total_train_tokens}",
     ),
     reason="Completions and metrics are shared between workers. Only the names of the trainer in use are checked.",
-    tested="trl",
-    switch="`ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
-)
-
-TRL_SERVER_INTERNALS = Patch(
-    name="trl-server-internals",
-    reads=(
-        "trl.generation.vllm_generation:VLLMGeneration._weight_metadata",
-        "trl.generation.vllm_client:VLLMClient._finish_weight_update",
-    ),
-    rewrites={
-        "trl.generation.vllm_generation:VLLMGeneration._init_vllm": ("8305e61a",),
-        "trl.generation.vllm_client:VLLMClient._get": ("7b60cf85",),
-        "trl.generation.vllm_client:VLLMClient._post": ("1e29af48",),
-        "trl.generation.vllm_client:VLLMClient.check_server": ("73a8d0dd",),
-    },
-    reason="Every worker talks to a pool of generation servers.",
     tested="trl",
     switch="`ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
 )

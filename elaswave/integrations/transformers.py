@@ -116,7 +116,7 @@ class Elastic(_AnyTrainer):
         self.__is_training = False
         self.__computation: Any = None
         self.__progress: Any = None
-        rollouts.prepare_construction(self, args)
+        rollouts.check_trainer(self)
         role.end_main_tasks()
         remove_plugin()  # of an earlier Trainer
         # The job saves at a stop, and transformers' handler of SIGTERM would displace the job's.

@@ -14,7 +14,7 @@ LONG_FILES = ("unit/test_on_device.py", "unit/base/kernels/test_in_triton.py", "
 """They begin first: at the end of a run, each would leave all other cores idle."""
 TOPICS = {
     "trainer": r"(?<!launch_)trainer(?!s)|transformers|trl",
-    "trl": r"trl|generation_servers|sharded_trainer",
+    "trl": r"trl|sharded_trainer",
     "accelerate": r"accelerate",
     "lightning": r"lightning|fabric",
     "torchtitan": r"torchtitan",

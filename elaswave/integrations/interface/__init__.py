@@ -3,7 +3,7 @@
 An adapter uses:
 
 - `framework_loop` to set the job up, and `runtime.Runtime(job)` for its steps.
-- `checkpointing` to save and resume, `catching_up` for a new worker, and `outside_servers` for generation servers.
+- `checkpointing` to save and resume, and `catching_up` for a new worker.
 - `launched` for the process: `hide_launcher` keeps a framework from making a process group, and gives it that of the
   job's ranks; `join` returns the job.
 - `launched.role` for the main worker: `claim_main_task` before logging or writing, `follow_job` for a callback at a

@@ -16,6 +16,7 @@ from elaswave.launch.unedited import marks
 from elaswave.script.data.seeds import BEFORE_BATCHES
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.steps.once import Once
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.replay.shortcuts import give_zero_gradients
 from elaswave.script.variables.undo import is_plain
@@ -89,6 +90,11 @@ class Runtime:
     def reseed(self, step: Step) -> None:
         """Seed the generators as at the start of a step, after work that has left them different on each worker."""
         self._loop.seed_generators(step.number, BEFORE_BATCHES)
+
+    @property
+    def once(self) -> Once:
+        """The store for results that can't be reproduced, which keeps them for whoever computes a batch again."""
+        return self._loop.once
 
     def seed_as_batch(self, step: Step, number: int) -> None:
         """Seed the generators as at the start of a step's batch `number`, for work that is done in its place."""

@@ -38,6 +38,9 @@ def check_arguments(args: Any) -> None:
         value = getattr(args, name, None)
         if is_refused(value):
             raise NotElastic(f"TrainingArguments.{name}", str(value), reason, remedy)
+    if option := _option_for_server(args):
+        reason = "needs a vLLM server, and TRL's link to it doesn't survive a failure"
+        raise NotElastic(f"TrainingArguments.{option}", getattr(args, option), reason, "generate in the workers")
     if args.save_on_each_node and not has_one_node():
         reason = "can't be kept when a node is replaced"
         remedy = "leave it out, and put output_dir on shared storage"
@@ -51,6 +54,15 @@ def check_arguments(args: Any) -> None:
         reason = "a worker uses one GPU"
         remedy = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
         raise NotElastic("TrainingArguments.n_gpu", args.n_gpu, reason, remedy)
+
+
+def _option_for_server(args: Any) -> str | None:
+    """Return the name of the option by which a config of TRL asks for a vLLM server, or None."""
+    if getattr(args, "use_vllm", False) and getattr(args, "vllm_mode", None) == "server":
+        return "vllm_mode"
+    if not hasattr(args, "use_vllm") and hasattr(args, "vllm_server_base_url"):  # asynchronous trainers always do
+        return "vllm_server_base_url"
+    return next((name for name in ("use_teacher_server", "teacher_model_server_url") if getattr(args, name, 0)), None)
 
 
 def refuse_split_batches(args: Any, workers: int) -> None:

@@ -45,13 +45,11 @@ class Generation(NamedTuple):
     """What an evaluation needs for a trainer that generates, whose batches differ in their number of forward passes.
 
     Attributes:
-        find_servers: returns the pool of servers that the trainer generates with, or None.
         as_sent: converts a value that a rank gives to a collective; see `Rounds`.
         combine: makes a round's metrics from those of its ranks, if each batch is computed as by a single process;
             otherwise None.
     """
 
-    find_servers: Callable[[], Any]
     as_sent: Callable[[Any], Any]
     combine: Callable[[Sequence[dict[str, list[float]]]], dict[str, list[float]]] | None
 
@@ -79,16 +77,11 @@ def _evaluate(
     output = None
 
     def evaluate_together() -> list[Any]:
-        """Evaluate with all workers, after updating any generation servers; return the output and TRL's metrics."""
+        """Evaluate with all workers, and return the output and TRL's metrics."""
         nonlocal output
         attempt.callback(mark_order(dataloader))
         weights = partial(unsharded_weights, trainer, job) if generation else nullcontext
-        with ExitStack() as stack:
-            if generation and (servers := generation.find_servers()) is not None:
-                stack.enter_context(servers.serving(job))
-                with weights():
-                    servers.update_weights_for_all(job)
-            output = _Evaluation(trainer, job, dataloader, generation, weights).run(plain_loop)
+        output = _Evaluation(trainer, job, dataloader, generation, weights).run(plain_loop)
         return [*output, dict(metric_lists(trainer, "eval"))]
 
     with ExitStack() as attempt:  # closed only if a failure has the evaluation repeated

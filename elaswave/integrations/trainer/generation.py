@@ -69,9 +69,7 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
             and not gathering.is_whole
             and not loop_of(job).replay.is_on
         ):
-            reason = (
-                "generates in training_step, which with a sharded model is elastic only in GRPO, RLOO and online DPO"
-            )
+            reason = "generates in training_step, which if sharded is elastic only in GRPO, RLOO and distillation"
             remedy = "generate in a callback, or leave the model unsharded"
             raise NotElastic("trainer", type(model).__name__, reason, remedy)
         with _gathered(job, [model]):
@@ -90,7 +88,7 @@ def unsharded_weights(trainer: Any, job: Job) -> AbstractContextManager[None]:
 
     All workers must enter this context together.
 
-    Raises StepAbandoned if a worker has failed: nothing must be generated, sent or kept with what was gathered.
+    Raises StepAbandoned if a worker has failed: nothing must be generated or kept with what was gathered.
     """
     return _gathered(job, [trainer.model, *other_modules(trainer).values()] if trainer.model in _sharded else ())
 

@@ -15,10 +15,7 @@ def is_trl_trainer(trainer: Any) -> bool:
 
 def metric_lists(trainer: Any, mode: str = "train") -> dict[str, list[float]]:
     """Return the lists in which a trainer of TRL collects numbers until it logs them; empty for other trainers."""
-    if not is_trl_trainer(trainer):
-        return {}
-    by_mode = getattr(trainer, "_metrics", {"train": getattr(trainer, "stats", {})})  # online DPO has `stats`
-    return by_mode.get(mode, {})
+    return getattr(trainer, "_metrics", {}).get(mode, {}) if is_trl_trainer(trainer) else {}
 
 
 def _is_metric(name: str) -> bool:

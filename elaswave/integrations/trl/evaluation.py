@@ -18,9 +18,7 @@ def generation_of(trainer: Any) -> Generation | None:
         return None
     uses_vllm = getattr(trainer.args, "use_vllm", False)
     return Generation(
-        find_servers=partial(rollouts.servers_of, trainer),
-        as_sent=portable,
-        combine=partial(_combine_ranks, trainer.args.eval_batch_size) if uses_vllm else None,
+        as_sent=portable, combine=partial(_combine_ranks, trainer.args.eval_batch_size) if uses_vllm else None
     )
 
 

@@ -33,7 +33,7 @@ class BatchMetrics(TypedDict):
 
 
 def take_metrics(lists: Metrics) -> Metrics:
-    """Remove and return the metrics that a trainer has collected; the names stay, as online DPO expects them."""
+    """Remove and return the metrics that a trainer has collected; the names stay, in their order."""
     taken = {name: list(map(float, values)) for name, values in lists.items() if values and name != "num_tokens"}
     lists.update({name: [] for name in lists})
     return taken

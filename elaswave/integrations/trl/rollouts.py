@@ -1,23 +1,20 @@
 """Steps of TRL's trainers that learn from what they generate.
 
 Each worker generates and scores for its own batches. The result is kept with the step, so it is the same for whoever
-computes the batch again: after a loss, to compare gradients, or in a later step. A server would give other answers
-then, and most of a step's time goes into them.
+computes the batch again: after a failure, to compare gradients, or in a later step. Rewards may be random, and
+most of a step's time goes into generating.
 
 The results stay in the run folder while a step needs them, so a run is bitwise identical to one without failures that
 got the same answers. A checkpoint has the generations that later steps use, in `rollouts/`. Losses per token are means
 over all tokens of the step.
 
-A batch is computed as by a single process. With vLLM that also holds in an evaluation, so its batches must have whole
-groups of completions, too. A sharded model is gathered on each worker while it generates, scores or sends its weights.
-Online DPO keeps the gathered weights until its backward pass.
-
-A replay uses no server. In an evaluation before `train()`, a standby's reward functions get empty completions.
+A batch is computed as by a single process. With a colocated vLLM that also holds in an evaluation, so its batches must
+have whole groups of completions, too. A sharded model is gathered on each worker while it generates and scores.
 """
 
 import copy
 from collections.abc import Callable, Generator, Iterable, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,10 +24,10 @@ from torch.utils.data import IterableDataset
 
 from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import checkpointing, outside_servers
+from elaswave.integrations.interface import checkpointing
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
-from elaswave.integrations.internals import TRL_INTERNALS, TRL_SERVER_INTERNALS
+from elaswave.integrations.internals import TRL_INTERNALS
 from elaswave.integrations.trainer import sampling
 from elaswave.integrations.trainer.attributes import overrides, shadowed
 from elaswave.integrations.trainer.generation import unsharded_weights
@@ -50,7 +47,6 @@ from elaswave.job import Job
 from elaswave.script.loop.kind import BY_SUBSTEP_KEY
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.once_store import Span
-lazy from elaswave.integrations.trl.generation import before_construction, pool_of
 
 ROLLOUTS_FOLDER = "rollouts"  # in a checkpoint: generations that later steps use
 PER_TOKEN_LOSSES = (
@@ -66,8 +62,8 @@ CROSS_BATCH_ARGUMENTS: dict[str, Callable[[Any], bool]] = {
 }
 """Arguments with which TRL normalizes over the batches of all its processes."""
 CORRECTION_NOTICE = (
-    "the checkpoint is of a release that generated several times for each prompt (GRPO, RLOO), or took the mean of "
-    "accumulated gradients (online DPO); from here on the training is that of TRL"
+    "the checkpoint is of a release that generated several times for each prompt; from here on the training is that "
+    "of TRL"
 )
 ALONE_IN_BATCHES = (
     "{name} computes each batch as a single process, so that any worker can: its reward functions and its loss see a "
@@ -83,35 +79,19 @@ OTHER_SIZES_ADVICE = (
 )
 
 
-def uses_servers(args: Any) -> bool:
-    return bool(getattr(args, "use_vllm", False)) and getattr(args, "vllm_mode", None) == "server"
-
-
-def prepare_construction(trainer: Any, args: Any) -> None:
-    """Check the release of TRL, and prepare a trainer that uses servers, before TRL looks for its server.
-
-    Only scripts that have a server import what is needed for it.
-    """
+def check_trainer(trainer: Any) -> None:
+    """Raise NotElastic for a trainer of TRL that the installed release doesn't let elaswave adapt."""
     if not is_trl_trainer(trainer):
         return
     classes = {base.__name__ for base in type(trainer).__mro__ if base.__module__.startswith("trl.")}
+    if "OnlineDPOTrainer" in classes:  # it would train with the mean of gradients that it means to add up
+        raise NotElastic("trainer", type(trainer).__name__, "is not in the tested release of TRL", "use GRPO or RLOO")
     check_releases(TRL_INTERNALS.for_classes(classes))
-    if uses_servers(args):
-        check_releases(TRL_SERVER_INTERNALS)
-        before_construction(trainer)
-
-
-def servers_of(trainer: Any) -> Any:
-    """Return the trainer's `ServerPool`, or None."""
-    if not (is_trl_trainer(trainer) and uses_servers(trainer.args)):
-        return None
-    return pool_of(trainer)
 
 
 def generates(trainer: Any) -> bool:
     """Return whether this is one of TRL's trainers that learn from what they generate."""
-    methods = "_generate_and_score_completions", "_calculate_rewards_from_functions"
-    return is_trl_trainer(trainer) and (uses_servers(trainer.args) or any(hasattr(trainer, name) for name in methods))
+    return is_trl_trainer(trainer) and hasattr(trainer, "_generate_and_score_completions")
 
 
 def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None, position: Any) -> TrainerSteps:
@@ -121,11 +101,12 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None, posit
     plain_steps = sampling.SampledSteps if overrides(trainer, *sampling.METHODS) else TrainerSteps
     if not is_trl_trainer(trainer):
         return plain_steps(trainer, job, workers)
-    if generates(trainer) and trainer.accelerator.parallelism_config is not None:
-        raise NotElastic("trainer", type(trainer).__name__, f"generates, which {NOT_ELASTIC}", "use FSDP or ZeRO alone")
     iterations = getattr(args, "num_iterations", None) or 1
     parts = getattr(args, "steps_per_generation", None) or accumulation
-    if hasattr(trainer, "_generate_and_score_completions"):
+    if generates(trainer):
+        if trainer.accelerator.parallelism_config is not None:
+            reason = f"generates, which {NOT_ELASTIC}"
+            raise NotElastic("trainer", type(trainer).__name__, reason, "use FSDP or ZeRO alone")
         marks = checkpointing.marks_of_run(job, position, [trainer.model])
         is_wanted = has_hook(trainer, "on_substep_end") and not isinstance(trainer.train_dataset, IterableDataset)
         schedule = Schedule(
@@ -135,47 +116,51 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None, posit
             iterations=iterations,
             is_by_substep=is_wanted if marks is None else BY_SUBSTEP_KEY in marks,
         )
-        return ScoredRollouts(trainer, job, schedule, checkpoint)
+        return Rollouts(trainer, job, schedule, checkpoint)
     if hasattr(trainer, "_buffered_inputs") and parts * iterations > 1:
         reason = "generates for several batches at once, which is elastic only in GRPO, RLOO and distillation"
         remedy = "set gradient_accumulation_steps, steps_per_generation and num_iterations to 1"
         raise NotElastic("trainer", type(trainer).__name__, reason, remedy)
-    if hasattr(trainer, "_calculate_rewards_from_functions"):
-        return PairRollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
-    if uses_servers(args):
-        return Rollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
     return plain_steps(trainer, job, workers)
 
 
 class Rollouts(TrainerSteps):
-    """Steps of a trainer that generates for each batch; the answers of its servers are kept.
+    """Steps of GRPO and its like, which generate and score for several micro-batches; that result is kept as a whole.
 
-    A batch has whole groups of completions, so it is computed as by the only process, and weighted by its items.
+    It has the log-probabilities of the weights that have generated, which no later step could compute. A batch has
+    whole groups of completions, so it is computed as by the only process, and weighted by its items.
     """
 
-    def __init__(self, trainer: Any, job: Job, schedule: Schedule) -> None:
-        """Set up the training steps of a TRL trainer that generates completions for each batch to learn from."""
+    def __init__(self, trainer: Any, job: Job, schedule: Schedule, checkpoint: str | None) -> None:
+        """Set up the steps, and raise NotElastic for data or arguments that need batches to be computed together."""
         super().__init__(trainer, job, schedule.workers)
         self.batches_per_step = schedule.batches_per_step
         self.micro_steps = schedule.micro_steps
         self.is_by_substep = schedule.is_by_substep
         self.schedule = schedule
-        self._servers = servers_of(trainer)
         self._table = dict[str, Any]()
         self._unsharded_weights = ExitStack()  # of a sharded model, while a batch generates
+        self._saved_rollouts = Path(checkpoint, ROLLOUTS_FOLDER) if checkpoint else None
+        self._current: tuple[Step, GenerationUse] | None = None
+        self._generates_by_step = not hasattr(trainer.args, "steps_per_generation")  # as distillation does
+        if schedule.repeats > 1 and isinstance(trainer.train_dataset, IterableDataset):
+            reason = "does not tell its length, so later steps can't use what was generated"
+            remedy = "let steps_per_generation times num_iterations divide gradient_accumulation_steps"
+            raise NotElastic("train_dataset", type(trainer.train_dataset).__name__, reason, remedy)
+        for name, is_set in CROSS_BATCH_ARGUMENTS.items():
+            value = getattr(trainer.args, name, None)
+            if value is not None and is_set(value) and schedule.workers > 1:
+                reason = "needs statistics over the batches of all processes, but each is computed alone"
+                raise NotElastic(f"TrainingArguments.{name}", value, reason, "leave it out")
 
     @contextmanager
     def training(self) -> Generator[None]:
-        """Patch the trainer's generation methods in this context, and attach its vLLM servers to the job."""
+        """Let the trainer generate through `_generate` in this context."""
         if self.ranks > 1:
             role.tell(ALONE_IN_BATCHES.format(name=type(self._trainer).__name__))
-        serving = nullcontext() if self._servers is None else self._servers.serving(self._job)
-        with serving, shadowed(self._trainer, **self._replacement_methods()):
+        self._plain_generate = self._trainer._generate_and_score_completions
+        with shadowed(self._trainer, _generate_and_score_completions=self._generate):
             yield
-
-    def _replacement_methods(self) -> dict[str, Any]:
-        """Return the methods that replace the trainer's own during the training, by name."""
-        return {}
 
     def resume(self, saved: Mapping[str, Any]) -> list[int] | None:
         """Return `steps_per_generation` and `num_iterations` for checkpoints; warn if the `saved` run had others."""
@@ -200,15 +185,10 @@ class Rollouts(TrainerSteps):
     def _compute_batches(self, model: Any, step: Step) -> Iterable[None]:
         """Generate and train for each of this worker's batches, and collect TRL's metrics of each with the step.
 
-        The servers first get the present weights, if the step generates. This yields where `on_substep_end` is due,
-        unless a batch spans several substeps.
+        This yields where `on_substep_end` is due, unless a batch spans several substeps.
         """
         trainer = self._trainer
-        if self._servers is not None and self._generates_in(step):
-            with unsharded_weights(trainer, self._job):
-                self._servers.update_weights_for_all(self._job)
-        if hasattr(trainer, "_last_loaded_step"):
-            trainer._last_loaded_step = -1  # a replay may have given a colocated vLLM its untrained weights
+        trainer._last_loaded_step = -1  # a replay may have given a colocated vLLM its untrained weights
         lists = metric_lists(trainer)
         self._earlier_metrics = {name: list(values) for name, values in lists.items()}
         take_metrics(lists)
@@ -235,21 +215,11 @@ class Rollouts(TrainerSteps):
                 metrics = take_metrics(metric_lists(trainer))
                 step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
 
-    def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
-        """Run the Trainer's `training_step` for a batch, and weight it in the step by its items, such as tokens.
-
-        Returns the batch's numbers of completions and tokens, which weight its metrics; here 1 each.
-        """
-        self._trainer.current_gradient_accumulation_steps = self.micro_steps
-        inputs, items = self._as_sampled(inputs)
-        if items is not None:
-            step.weigh(items)
-            items = torch.as_tensor(items).clamp(min=1)
-        self._train_on(model, step, inputs, items)
-        return 1, 1
-
     def _end_step(self, step: Step) -> float:
-        """Give the trainer the metrics and completions of all workers' batches to log, and return the step's loss."""
+        """Give the trainer the metrics and completions of all workers' batches to log, and return the step's loss.
+
+        If several batches each have a part of the loss, it and the gradients are rescaled to sums.
+        """
         trainer = self._trainer
         workers = self.schedule.workers
         lists = metric_lists(trainer)
@@ -257,57 +227,13 @@ class Rollouts(TrainerSteps):
         lists.update(self._earlier_metrics)
         for start in range(0, len(step.collected), workers):
             add_metrics(lists, combine(step.collected[start : start + workers]))
-        if hasattr(trainer, "_metrics") and self._generates_in(step):
+        if self._generates_in(step):
             lists["num_tokens"] = [trainer.state.num_input_tokens_seen]
         show_tables(trainer, [batch["table"] for batch in step.collected])
-        return step["loss"]
-
-
-class PairRollouts(Rollouts):
-    """Steps of online DPO, which generates, scores and learns in one method."""
-
-    def _replacement_methods(self) -> dict[str, Any]:
-        self._plain_rewards = self._trainer._calculate_rewards_from_functions
-        return {"_calculate_rewards_from_functions": self._rewards}
-
-    def _rewards(self, *args: Any, **more: Any) -> Any:
-        """Compute a batch's rewards once, and keep them for whoever computes that batch again."""
-        return outside_servers.once(self._job).get(partial(self._plain_rewards, *args, **more))
-
-    def _end_step(self, step: Step) -> float:
-        """Rescale the step's gradients and loss from a mean to a sum, and return the loss.
-
-        Online DPO adds up the gradients of its micro-batches, where other trainers take their mean.
-        """
-        self._runtime.scale_gradients(self._rounds_of(step))
-        return super()._end_step(step) * self._rounds_of(step)
-
-
-class ScoredRollouts(Rollouts):
-    """Steps of GRPO and its like, which generate and score for several micro-batches; that result is kept as a whole.
-
-    It has the log-probabilities of the weights that have generated, which no later step could compute.
-    """
-
-    def __init__(self, trainer: Any, job: Job, schedule: Schedule, checkpoint: str | None) -> None:
-        """Set up the steps, and raise NotElastic for data or arguments that need batches to be computed together."""
-        super().__init__(trainer, job, schedule)
-        self._saved_rollouts = Path(checkpoint, ROLLOUTS_FOLDER) if checkpoint else None
-        self._current: tuple[Step, GenerationUse] | None = None
-        self._generates_by_step = not hasattr(trainer.args, "steps_per_generation")  # as distillation does
-        if schedule.repeats > 1 and isinstance(trainer.train_dataset, IterableDataset):
-            reason = "does not tell its length, so later steps can't use what was generated"
-            remedy = "let steps_per_generation times num_iterations divide gradient_accumulation_steps"
-            raise NotElastic("train_dataset", type(trainer.train_dataset).__name__, reason, remedy)
-        for name, is_set in CROSS_BATCH_ARGUMENTS.items():
-            value = getattr(trainer.args, name, None)
-            if value is not None and is_set(value) and schedule.workers > 1:
-                reason = "needs statistics over the batches of all processes, but each is computed alone"
-                raise NotElastic(f"TrainingArguments.{name}", value, reason, "leave it out")
-
-    def _replacement_methods(self) -> dict[str, Any]:
-        self._plain_generate = self._trainer._generate_and_score_completions
-        return {"_generate_and_score_completions": self._generate}
+        num_parts = self.schedule.repeats if self._generates_by_step else 1
+        if num_parts > 1:
+            self._runtime.scale_gradients(num_parts)
+        return step["loss"] * num_parts
 
     def loader(self, plain: Any) -> Any:
         """Return a loader that repeats the prompts for each batch, where TRL's own does so for each micro-step."""
@@ -327,17 +253,10 @@ class ScoredRollouts(Rollouts):
         with shadowed(trainer, args=args, num_iterations=schedule.repeats, _train_batch_size=size), world.alone():
             return trainer.get_train_dataloader()
 
-    def _end_step(self, step: Step) -> float:
-        """Return the step's loss; if several batches each have a part of it, rescale it and the gradients to sums."""
-        num_parts = self.schedule.repeats if self._generates_by_step else 1
-        if num_parts > 1:
-            self._runtime.scale_gradients(num_parts)
-        return super()._end_step(step) * num_parts
-
     def save(self, checkpoint: Path) -> None:
         """Add the generations that later steps will still learn from to a checkpoint."""
         if (position := checkpointing.state(self._job)["position"]) is not None:
-            outside_servers.once(self._job).store.save(position["step"], checkpoint / ROLLOUTS_FOLDER)
+            self._runtime.once.store.save(position["step"], checkpoint / ROLLOUTS_FOLDER)
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
         """Train on a batch's part of its generation; return the generation's size and the completion tokens used.
@@ -351,8 +270,13 @@ class ScoredRollouts(Rollouts):
         if not use.is_first:
             model.train()
             trainer._prepare_inputs(inputs)
-            outside_servers.once(self._job).reseed(step.number, step.batch_number)  # dropout differs from step to step
-        super()._compute_rollout(model, step, inputs)
+            self._runtime.once.reseed(step.number, step.batch_number)  # dropout differs from step to step
+        trainer.current_gradient_accumulation_steps = self.micro_steps
+        sampled, items = self._as_sampled(inputs)
+        if items is not None:
+            step.weigh(items)
+            items = torch.as_tensor(items).clamp(min=1)
+        self._train_on(model, step, sampled, items)
         parts: Any = trainer._buffered_inputs
         used = [parts[(use.micro_step + number) % len(parts)] for number in range(self.micro_steps)]
         tokens = torch.stack([part["completion_mask"].sum() for part in used]).sum()
@@ -370,7 +294,7 @@ class ScoredRollouts(Rollouts):
         if self._current is None or not trainer.model.training:
             return self._plain_generate(inputs)
         step, use = self._current
-        once = outside_servers.once(self._job)
+        once = self._runtime.once
         span = Span(step.number - use.steps_before, step.number + use.steps_after)
         name = f"rollout-{step.epoch}-{use.generation}"
         if self.schedule.repeats > 1 and not use.steps_before:  # in a smaller job, a later batch may come here first

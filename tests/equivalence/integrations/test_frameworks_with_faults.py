@@ -8,9 +8,6 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from support.frameworks.generation_servers import COMPLETIONS
-from support.frameworks.trl_runs import RunWithFaults
-from support.lazy import needs
 from support.torchrun_job import TrainJob
 from support.training import ROOT, MiniJob, Starter, fault, says_little
 
@@ -29,8 +26,8 @@ SCRIPTS = {
 def warm() -> Iterator[Starter]:
     """A process that has imported the frameworks, as that takes them longer than the scripts do."""
     frameworks = "transformers.models.gpt2.modeling_gpt2", "transformers.trainer", "lightning.pytorch"
-    optional = "deepspeed", "trl.trainer.grpo_trainer"  # accelerate imports the first one where it is installed
-    process = Starter("support.fake_vllm", *frameworks, *(one for one in optional if find_spec(one.partition(".")[0])))
+    optional = ["deepspeed"] if find_spec("deepspeed") else []  # accelerate imports it where it is installed
+    process = Starter(*frameworks, *optional)
     yield process
     process.close()
 
@@ -108,20 +105,6 @@ def test_what_a_lost_main_process_has_not_written_its_successor_writes(name, fir
         assert sorted(job.statuses) == [-9, -9, 0], job.log()
     assert (tmp_path / "alone" / "end").is_file()
     assert contents(tmp_path / "killed") == contents(tmp_path / "alone")
-
-
-@pytest.mark.slow
-@needs("dev", "trl")
-def test_a_trainer_that_learns_from_generation_servers_loses_workers_and_servers(warm: Starter, tmp_path: Path):
-    """The main worker dies as it sends weights, a server as it generates, a worker in the second use of its answers."""
-    with RunWithFaults(warm, tmp_path, num_iterations=2, max_steps=6) as run:
-        run.servers[1].fail(COMPLETIONS, [None, "die"])
-        history = run.train(die="send 3, loss 6")
-        assert run.kills == 2
-        assert run.rewards() == [1, 1, 3, 3, 5, 5]  # no replay has called one, and no kept answer was scored again
-        assert len(run.answers()) == 6
-        assert f"generation server {run.servers[1].url} has failed" in str(history.notes)
-        run.check_against_one_process()
 
 
 @pytest.mark.slow

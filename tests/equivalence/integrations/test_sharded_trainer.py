@@ -40,7 +40,7 @@ def zero(stage: int, **more: object) -> dict[str, object]:
 def starter(**variables: str) -> Starter:
     optional = ["deepspeed"] if find_spec("deepspeed") else []  # accelerate imports it where it is installed
     trainers = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "trl.trainer.grpo_trainer"
-    return Starter("support.fake_vllm", *trainers, "transformers.models.llama.modeling_llama", *optional, **variables)
+    return Starter(*trainers, "transformers.models.llama.modeling_llama", *optional, **variables)
 
 
 @pytest.fixture(scope="module")
@@ -185,16 +185,16 @@ def test_kills_while_a_snapshot_is_copied_leave_each_step_logged_once(tmp_path: 
 @pytest.mark.slow
 @pytest.mark.draw(1)
 @pytest.mark.parametrize(
-    ("servers", "arguments", "die"),
+    ("arguments", "die"),
     [
-        (2, {"num_iterations": 2, "deepspeed": zero(3)}, "send 3, loss 4"),
-        (0, {"lora": True, "beta": 0.1, "fsdp": True, "eval_strategy": "steps", "eval_steps": 2}, "reward 2, loss 3"),
-        (0, {"kind": "dpo", "fsdp": True}, "loss 2"),
+        ({"num_iterations": 2, "deepspeed": zero(3)}, "reward 3, loss 4"),
+        ({"lora": True, "beta": 0.1, "fsdp": True, "eval_strategy": "steps", "eval_steps": 2}, "reward 2, loss 3"),
+        ({"kind": "distillation", "fsdp": True}, "loss 2"),
     ],
-    ids=["GRPO with servers", "GRPO that generates itself", "online DPO"],
+    ids=["GRPO with ZeRO", "GRPO with FSDP", "distillation"],
 )
-def test_a_sharded_model_learns_from_what_it_generates(servers, arguments, die, warm: Starter, tmp_path: Path):
-    with RunWithFaults(warm, tmp_path, workers=3, servers=servers, per_device_eval_batch_size=4, **arguments) as run:
+def test_a_sharded_model_learns_from_what_it_generates(arguments, die, warm: Starter, tmp_path: Path):
+    with RunWithFaults(warm, tmp_path, workers=3, per_device_eval_batch_size=4, **arguments) as run:
         run.train(die=die)
         assert run.kills == len(die.split(","))
         run.check_against_one_process()
@@ -224,7 +224,6 @@ TRL_DEFAULTS = {
     "GRPO": {"kind": "grpo", "beta": 0.04},
     "GRPO with ZeRO-2 and LoRA": {"kind": "grpo", "beta": 0.04, "deepspeed": zero(2), "lora": True},
     "RLOO": {"kind": "rloo"},
-    "online DPO": {"kind": "dpo"},
     "distillation": {"kind": "distillation"},
 }
 

@@ -1,16 +1,14 @@
 """An ordinary script of TRL, whose model learns by rewards for what it generates. Prints its bits and its log.
 
 Its argument is JSON for `make_trainer`. With `DIE="loss 3, reward 5"`, the first worker that comes to such a place in
-such a step kills itself; the third place is `send`. `MARKS` is a folder where these deaths and all rewards are noted.
+such a step kills itself. `MARKS` is a folder where these deaths and all rewards are noted.
 """
 
-import contextlib
 import hashlib
 import json
 import os
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 from datasets import Dataset
@@ -51,10 +49,6 @@ def classes_of(kind):
     """The trainer, its config, and what that needs beyond `USUAL`."""
     import trl
 
-    if kind == "dpo":
-        from trl.experimental.online_dpo import OnlineDPOConfig, OnlineDPOTrainer
-
-        return OnlineDPOTrainer, OnlineDPOConfig, {"max_new_tokens": 6, "max_length": 16}
     if kind == "distillation":
         return trl.DistillationTrainer, trl.DistillationConfig, {"max_completion_length": 6}
     sizes = {"num_generations": 4, "max_completion_length": 6}
@@ -68,19 +62,15 @@ def tiny_model(dropout):
     return GPT2LMHeadModel(GPT2Config(**sizes, **dropouts, bos_token_id=0, eos_token_id=0)).eval()  # as if loaded
 
 
-def make_trainer(kind="grpo", servers="", lora=False, dropout=0.1, prompts=32, bases=(), rewards=(), **arguments):
+def make_trainer(kind="grpo", lora=False, dropout=0.1, prompts=32, bases=(), rewards=(), **arguments):
     trainer_class, config_class, sizes = classes_of(kind)
     words = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}, "a"))
     words.pre_tokenizer = pre_tokenizers.Whitespace()
     more = {"reward_funcs": [*rewards] or [variety, brevity]}
-    if servers:
-        arguments |= {"use_vllm": True, "vllm_mode": "server", "vllm_server_base_url": servers, "vllm_group_port": 0}
     if lora:
         from peft import LoraConfig
 
         more["peft_config"] = LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True)
-    elif kind == "dpo":
-        more["ref_model"] = tiny_model(dropout)
     elif kind == "distillation":
         more = {"teacher_model": tiny_model(dropout)}
         more["teacher_model"].transformer.ln_f.weight.data *= 20
@@ -88,10 +78,9 @@ def make_trainer(kind="grpo", servers="", lora=False, dropout=0.1, prompts=32, b
         arguments.setdefault("beta", 0.0)  # its reference would be loaded by name
     if arguments.get("eval_strategy"):
         more["eval_dataset"] = Dataset.from_dict({"prompt": PROMPTS[-2:]})
-    asks_for_gpu = mock.patch("torch.accelerator.current_accelerator", return_value=SimpleNamespace(type="cpu"))
     config = config_class(**USUAL | sizes | arguments)
     without_telemetry = mock.patch.dict(os.environ, CI="1")
-    with without_telemetry, asks_for_gpu if kind == "dpo" and servers else contextlib.nullcontext():
+    with without_telemetry:
         return (type(trainer_class.__name__, (trainer_class, *bases), {}) if bases else trainer_class)(
             tiny_model(dropout),
             args=config,
@@ -137,8 +126,6 @@ if __name__ == "__main__":
     trainer.add_callback(AwaitsNewcomers())
     backward = trainer.accelerator.backward
     trainer.accelerator.backward = lambda loss, **more: (die("loss", trainer.state.global_step + 1), backward(loss))
-    if "vllm" in sys.modules:
-        sys.modules["vllm"].after_tensor = lambda: die("send", trainer.state.global_step + 1)
     trainer.train()
     log = hashlib.sha256(json.dumps(log_of(trainer), sort_keys=True).encode()).hexdigest()[:16]
     sys.stdout.write(f"bits {bits_of(trainer.model)} after {trainer.state.global_step} steps, log {log}\n")

@@ -40,7 +40,7 @@ CHECKED_FOR = {
     "integrations/accelerate": "accelerate accelerator accelerator-tp datasets",
     "integrations/transformers": "accelerate trainer",
     "integrations/train": "accelerate trainer trl",
-    "integrations/trl/": "accelerate trainer trl trl-server",
+    "integrations/trl/": "accelerate trainer trl",
     "integrations/lightning": "lightning",
     "integrations/sharding/": "fsdp pretrained peft",
     "integrations/lightning/sharding_options": "fsdp",
@@ -115,7 +115,7 @@ NOT_RELIED_ON = {
         "_struct _regex _ArrayFunctionDispatcher _pydantic_core _csv"
     ),
 }
-SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabric", "lightning.sharded", "trl.server")
+SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabric", "lightning.sharded")
 """Modules of `elaswave.integrations` with classes that derive from a framework's."""
 
 

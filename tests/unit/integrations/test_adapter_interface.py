@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, outside_servers, runtime
+from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, runtime
 
 FOLDER = Path(runtime.__file__).parents[1]
 INTERFACE = ("interface/", "ranks/", "unedited/", "trial/", "doctor/")  # the last three install and observe adapters
@@ -22,7 +22,6 @@ MAY_IMPORT = (
     "script.data.order.length_of script.data.batches.digest_with_objects",
     "script.assigned script.data.batch_size script.variables.undo.Undo script.variables.objects.is_of_script",
     "engines.sharded.grid engines.sharded.fsdp.dtensors.local_slice_of",
-    "communicator.torch_group.RUNTIME_CONNECT",
 )
 """Through none of these but the first does an adapter get at a member, a loop or an engine."""
 INSIDE_OF_JOB = {"member", "engine", "_member", "_loop", "_engine", "_has_begun"}
@@ -58,6 +57,6 @@ def test_a_way_past_it_is_recognized(source):
 def test_the_manual_names_all_of_it():
     page = (FOLDER.parents[1] / "docs/extending.md").read_text()
     names = [name for kind in (runtime.Runtime, runtime.ShardedRuntime) for name in vars(kind) if name[0] != "_"]
-    for module in (catching_up, checkpointing, framework_loop, outside_servers):
+    for module in (catching_up, checkpointing, framework_loop):
         names += re.findall(r"^def ([a-z]\w*)", Path(module.__file__).read_text(), re.MULTILINE)
     assert [name for name in names if f"`{name}`" not in page] == []

@@ -5,13 +5,14 @@ import os
 import random
 import re
 from collections import Counter
+from contextlib import nullcontext
+from itertools import groupby
+from pkgutil import resolve_name
 from unittest import mock
 
 import pytest
-import support.fake_vllm  # noqa: F401
 import torch
 from support.combinations import slow
-from support.frameworks.generation_servers import StandInServer
 from support.lazy import Lazy, needs
 
 from elaswave.base.log import Notices, log
@@ -32,9 +33,22 @@ def in_own_folder(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def server(tmp_path):
-    with StandInServer(tmp_path / "log", "fixed") as server:
-        yield server
+def asked(monkeypatch):
+    """Let a prompt get the same completions whatever the weights and the seed are; returns the prompts that came."""
+    prompts = []
+
+    def generate(model, input_ids, generation_config, **_):
+        longest, rows = generation_config.max_new_tokens, []
+        for prompt, group in groupby(input_ids.tolist()):
+            prompts.append(tuple(prompt))
+            draws = random.Random(repr(prompt))
+            for _row in group:
+                words = [draws.randrange(1, len(script.WORDS)) for _ in range(draws.randint(1, longest + 2))]
+                rows.append(prompt + (words + [0] * longest)[:longest])
+        return torch.tensor(rows)
+
+    monkeypatch.setattr(script.GPT2LMHeadModel, "generate", generate)
+    return prompts
 
 
 def elastic(workers, **arguments):
@@ -75,42 +89,36 @@ def assert_alike(job, plain, names=None):
         slow("distillation", {}),
     ],
 )
-def test_any_schedule_of_generations_trains_what_trl_trains(kind, arguments, server, monkeypatch):
+def test_any_schedule_of_generations_trains_what_trl_trains(kind, arguments, asked, monkeypatch):
     script.classes_of(kind)
     monkeypatch.setattr(f"trl.trainer.{kind}_trainer.shuffle_sequence_dict", lambda batch: batch)
-    arguments = COMPARABLE | arguments | {"kind": kind, "servers": server.url, "shuffle_dataset": False, "max_steps": 5}
+    arguments = COMPARABLE | arguments | {"kind": kind, "shuffle_dataset": False, "max_steps": 5}
     job = trained(elastic(1, **arguments))
-    asked = server.answers()
+    of_job = [*asked]
     plain = trained(script.make_trainer(**arguments))
     assert_alike(job, plain)
-    assert [line["prompt"] for line in server.answers()] == 2 * [line["prompt"] for line in asked]
+    assert asked == 2 * of_job
 
 
-@pytest.mark.parametrize("kind", ["grpo", "dpo", slow("rloo")])
-def test_workers_train_and_log_what_one_process_does_with_all_their_batches(kind, server, monkeypatch):
-    monkeypatch.setattr("transformers.trainer.RandomSampler", torch.utils.data.SequentialSampler)
-    arguments = COMPARABLE | {"kind": kind, "servers": server.url, "max_steps": 2}
-    if kind != "dpo":
-        arguments |= {"shuffle_dataset": False, "log_completions": True, "num_completions_to_print": 0}
+@pytest.mark.parametrize("kind", ["grpo", slow("rloo")])
+def test_workers_train_and_log_what_one_process_does_with_all_their_batches(kind, asked):
+    arguments = COMPARABLE | {"kind": kind, "max_steps": 2}
+    arguments |= {"shuffle_dataset": False, "log_completions": True, "num_completions_to_print": 0}
     job = trained(elastic(3, **arguments))
     plain = script.make_trainer(**arguments, per_device_train_batch_size=6)
-    if kind == "dpo":
-        Lazy("elaswave.integrations.trl.generation").pool_of(plain)
-    assert_alike(job, trained(plain), names=None if kind == "dpo" else ("reward", "compl", "num_", "loss", "grad"))
-    if kind != "dpo":
-        assert list(job._logs["completion"]) == list(plain._logs["completion"])
-        assert list(job._logs["rewards"]["variety"]) == list(plain._logs["rewards"]["variety"])
+    assert_alike(job, trained(plain), names=("reward", "compl", "num_", "loss", "grad"))
+    assert list(job._logs["completion"]) == list(plain._logs["completion"])
+    assert list(job._logs["rewards"]["variety"]) == list(plain._logs["rewards"]["variety"])
 
 
 @pytest.mark.parametrize(
     ("arguments", "steps"),
     [({}, 6), slow({"generation_batch_size": 16, "num_iterations": 2, "gradient_accumulation_steps": 4}, 6)],
 )
-def test_every_prompt_of_an_epoch_is_asked_for_once_and_weights_are_sent_only_for_that(arguments, steps, server):
-    trainer = trained(elastic(2, servers=server.url, prompts=12, max_steps=-1, num_train_epochs=1, **arguments))
+def test_every_prompt_of_an_epoch_is_asked_for_once(arguments, steps, asked):
+    trainer = trained(elastic(2, prompts=12, max_steps=-1, num_train_epochs=1, **arguments))
     assert trainer.state.global_step == steps
-    assert list(Counter(str(line["prompt"]) for line in server.answers()).values()) == 12 * [1]
-    assert server.count("/update_weights") == steps // trainer.num_iterations
+    assert list(Counter(asked).values()) == 12 * [1]
 
 
 def test_a_run_that_resumes_between_two_uses_of_a_generation_has_the_same_bits(tmp_path, capfd):
@@ -137,18 +145,14 @@ def with_hook(trainer):
     return trainer
 
 
-@pytest.mark.parametrize("kind", ["grpo", "dpo", slow("rloo"), "distillation"])
-def test_a_loss_sees_what_the_hook_behind_the_last_substep_has_changed(kind, server, monkeypatch):
+@pytest.mark.parametrize("kind", ["grpo", slow("rloo"), "distillation"])
+def test_a_loss_sees_what_the_hook_behind_the_last_substep_has_changed(kind, asked, monkeypatch):
     script.classes_of(kind)
-    monkeypatch.setattr("transformers.trainer.RandomSampler", torch.utils.data.SequentialSampler)
-    arguments = COMPARABLE | {"kind": kind, "servers": server.url, "max_steps": 3}
-    if kind != "dpo":
-        monkeypatch.setattr(f"trl.trainer.{kind}_trainer.shuffle_sequence_dict", lambda batch: batch)
-        arguments["shuffle_dataset"] = False
+    arguments = COMPARABLE | {"kind": kind, "max_steps": 3}
+    monkeypatch.setattr(f"trl.trainer.{kind}_trainer.shuffle_sequence_dict", lambda batch: batch)
+    arguments["shuffle_dataset"] = False
     job = trained(with_hook(elastic(1, **arguments)))
     plain = with_hook(script.make_trainer(**arguments))
-    if kind == "dpo":
-        Lazy("elaswave.integrations.trl.generation").pool_of(plain)
     assert_alike(job, trained(plain))
 
 
@@ -184,9 +188,25 @@ def test_what_is_not_elastic_is_refused():
         trained(elastic(2, scale_rewards="batch", max_steps=1))
 
 
+@pytest.mark.parametrize(
+    ("config", "given", "option"),
+    [
+        ("trl:GRPOConfig", {"use_vllm": True, "vllm_mode": "server"}, "vllm_mode"),
+        ("trl:GRPOConfig", {"use_vllm": True, "vllm_mode": "colocate"}, None),
+        ("trl:GRPOConfig", {"vllm_mode": "server"}, None),
+        ("trl.trainer.async_grpo_config:AsyncGRPOConfig", {}, "vllm_server_base_url"),
+        ("trl.experimental.sdft.sdft_config:SDFTConfig", {}, None),
+    ],
+)
+def test_a_config_is_refused_if_it_needs_a_server(config, given, option):
+    args = resolve_name(config)("out", use_cpu=True, bf16=False, **given)
+    with pytest.raises(ConfigError, match=f"{option}.*needs a vLLM server") if option else nullcontext():
+        door.check_arguments(args)
+
+
 @pytest.mark.slow
-def test_a_stream_of_prompts_comes_once(server):
-    trainer = elastic(2, servers=server.url, shuffle_dataset=False)
+def test_a_stream_of_prompts_comes_once(asked):
+    trainer = elastic(2, shuffle_dataset=False)
     trainer.train_dataset = trainer.train_dataset.to_iterable_dataset()
     trainer.train()
-    assert list(Counter(str(line["prompt"]) for line in server.answers()).values()) == 8 * [1]
+    assert list(Counter(asked).values()) == 8 * [1]
