@@ -1,5 +1,6 @@
 """Workers of the fork server, beside the same script with an interpreter of its own."""
 
+import ctypes.util
 import json
 import os
 import select
@@ -128,6 +129,7 @@ def test_an_agent_that_has_initialized_cuda_still_has_its_workers_forked(folder:
     """torchrun does that with a torch for CUDA; no fork of such a process can use a GPU."""
     text = (
         "torch.cuda._is_in_bad_fork = lambda agent=os.getpid(): os.getpid() != agent\n"
+        "torch.version.cuda = None\n"  # so that it counts although there is no driver
         "server = fork_server.ForkServer(StartedScript(['show.py']))\n"
         "worker = server.fork(['show.py'], environment, 1, 2)\n"
         "status = worker.wait(100) if worker else 'not forked'\n"
@@ -137,6 +139,14 @@ def test_an_agent_that_has_initialized_cuda_still_has_its_workers_forked(folder:
     with agent(folder, text) as process:
         _, errors = process.communicate(timeout=WAIT_S)
     assert process.returncode == 0, errors
+
+
+def test_a_look_for_gpus_without_a_driver_leaves_forks_usable(folder: Path):
+    """torchrun and many imports look; every replacement would have to import its libraries anew."""
+    text = "torch.cuda.is_available()\nsys.exit(fork_server.has_used_accelerator())\n"
+    with agent(folder, text) as process:
+        _, errors = process.communicate(timeout=WAIT_S)
+    assert process.returncode == 0 or ctypes.util.find_library("cuda"), errors
 
 
 def test_a_missing_script_is_reported_as_by_python(server: ForkServer, folder: Path):

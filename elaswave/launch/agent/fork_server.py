@@ -156,10 +156,12 @@ def keep_unions_as_written() -> None:
 
 def has_used_accelerator() -> bool:
     """Return whether an import has initialized an accelerator, which would then fail in forked processes."""
+    # A torch for CUDA marks forks as bad once it has looked for GPUs, even if it has found no driver to initialize.
+    lacks_driver = torch.version.cuda is not None and b"/libcuda.so" not in Path("/proc/self/maps").read_bytes()
     process = os.fork()
     if process == 0:
         # torch can tell this only in a forked child, which answers by its exit status.
-        os._exit(torch.cuda._is_in_bad_fork() or torch.xpu._is_in_bad_fork())
+        os._exit((torch.cuda._is_in_bad_fork() and not lacks_driver) or torch.xpu._is_in_bad_fork())
     return os.waitpid(process, 0)[1] != 0
 
 
