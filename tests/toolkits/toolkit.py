@@ -1,12 +1,10 @@
 """How a toolkit is installed, and what its job must show."""
 
 import shutil
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
-from safetensors.torch import load_file
 from support.matrix.environments import Environment, install
 from support.matrix.jobs import KILL, JobFailure, call_command, same_digests
 
@@ -14,7 +12,6 @@ from elaswave.faults.run_record import read_record
 from elaswave.run.events import Kind
 
 HERE = Path(__file__).parent
-TORCH, TORCHVISION = "2.13.0", "0.28"
 WORKERS = 2
 STEPS = 12
 KILLED_STEP = 6  # every recipe has saved a checkpoint after step 4
@@ -37,27 +34,14 @@ class Toolkit:
     package: str
     release: str
     inputs: str  # the function of inputs.py that makes them
-    command: str  # {bin} is the folder of the environment's commands, {recipes} that of the configs
+    command: str  # {recipes} is the folder of the scripts
     result: str  # the file with the trained weights
-    variables: Mapping[str, str] = field(default_factory=dict)
     from_pip: tuple[str, ...] = ()
-    from_conda: tuple[str, ...] = ()
 
     def install(self, parent: Path) -> Path:
-        """Make an environment in which the toolkit's own pins decide all releases but those of torch."""
-        environment = Environment(
-            name=self.package,
-            python="3.12",
-            from_conda=(f"pytorch={TORCH}=cpu*", f"torchvision={TORCHVISION}", *self.from_conda),
-            extras=(),
-            pins=(f"{self.package}=={self.release}", *self.from_pip),
-            overrides=(f"torch=={TORCH}", f"torchvision=={TORCHVISION}.*"),
-        )
-        folder = install(environment, parent)
-        # conda-forge has no torchaudio for this torch. PyPI's needs CUDA, but only for these optional kernels.
-        for library in folder.glob(f"lib/python{environment.python}/site-packages/torchaudio/lib/*.so"):
-            library.unlink()
-        return folder
+        """Make an environment in which the toolkit's own pins decide the releases."""
+        pins = f"{self.package}=={self.release}", *self.from_pip
+        return install(Environment(name=self.package, python="3.15", extras=(), pins=pins), parent)
 
     def check(self, environment: Path, folder: Path) -> None:
         """Train with and without a kill of the main worker, and compare the steps and the saved weights."""
@@ -70,34 +54,22 @@ class Toolkit:
         self.train(environment, shutil.copytree(inputs, killed), ELASWAVE_FAULTS=str(faults))
         _was_replaced(killed / "runs/latest")
         same_digests(killed / "runs/latest", undisturbed / "runs/latest")
-        weights = [self._weights(environment, run) for run in (killed, undisturbed)]
+        weights = [torch.load(run / self.result) for run in (killed, undisturbed)]
         try:
             torch.testing.assert_close(*weights, rtol=0, atol=0)
         except AssertionError as difference:
             raise JobFailure(f"other saved weights than without the kill: {difference}; see {killed}") from None
 
     def train(self, environment: Path, folder: Path, **variables: str) -> None:
-        words = [word.format(bin=environment / "bin", recipes=HERE / "recipes") for word in self.command.split()]
-        self._succeed(environment, folder, words, **self.variables, **variables)
+        words = [word.format(recipes=HERE / "recipes") for word in self.command.split()]
+        self._succeed(environment, folder, words, **variables)
 
     def _succeed(self, environment: Path, folder: Path, words: list[str], **variables: str) -> None:
-        caches = dict.fromkeys(("HF_HOME", "MODELSCOPE_CACHE"), str(folder / "cache"))
-        variables = {**VARIABLES, **caches, "PYTHONPATH": str(folder / "src"), **variables}
+        caches = {"HF_HOME": str(folder / "cache")}
+        variables = {**VARIABLES, **caches, **variables}
         status, output = call_command(environment, folder, words, TIMEOUT_S, variables)
         if status or "Traceback" in output:
             raise JobFailure(f"{f'status {status}' if status else 'a traceback'}; see {folder / 'output.log'}")
-
-    def _weights(self, environment: Path, folder: Path) -> dict:
-        paths = [*folder.glob(self.result)]
-        if len(paths) != 1:
-            raise JobFailure(f"{len(paths)} files are {self.result}; see {folder}")
-        if paths[0].suffix == ".safetensors":
-            return load_file(paths[0])
-        copy = folder / "weights"
-        copy.mkdir(exist_ok=True)
-        # Only the toolkit's environment has the classes that its files name.
-        self._succeed(environment, copy, ["python", str(HERE / "weights.py"), str(paths[0]), "weights.pt"])
-        return torch.load(copy / "weights.pt")
 
 
 def _was_replaced(run: Path) -> None:
