@@ -55,16 +55,7 @@ TRAINER_INTERNALS = Patch(
         "transformers.integrations.integration_utils:{WandbCallback._initialized, MLflowCallback._initialized}",
         "transformers.trainer:Trainer._initial_global_step",
     ),
-    rewrites={
-        "transformers.trainer:Trainer._run_epoch": (
-            "edb2b621",
-            "ef84d4a0",
-            "2b4db8e2",
-            "6005d09f",
-            "e964a5f3",
-            "2db5a393",
-        )
-    },
+    rewrites={"transformers.trainer:Trainer._run_epoch": ("2db5a393",)},
     reason="The job hands steps and batches to the Trainer's loop, and its counters to new workers.",
     tested="transformers",
     switch="`ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",

@@ -52,15 +52,11 @@ def choose_device(args: Any) -> torch.device:
     return torch.device("cuda", launched.device_index)
 
 
-fsdp_when_off: list[str] | None = None  # what this release makes of `fsdp=None`; the Trainer of 5.6 needs a list
-
-
 def post_init(args: Any) -> None:
     """Hide the launcher and any request for sharding, then run the original `__post_init__`.
 
     The configs of TRL call this before they derive their own sizes.
     """
-    global fsdp_when_off
     launched.hide_launcher()  # from here on, a refusal lets an unedited script keep its own processes
     if sharding := take_sharding(args):  # DeepSpeed would start with the arguments, or with the next model
         keep_weights_in_files(sharding)
@@ -69,9 +65,6 @@ def post_init(args: Any) -> None:
         args.output_dir = launched.name_of_main_worker(args.output_dir)
     with shadowed(args, fsdp=None):
         _post_init(args)
-        fsdp_when_off = args.fsdp
-    if args.fsdp is None:
-        args.fsdp = fsdp_when_off
     check_generation_batch(args, launched.initial_workers())
 
 

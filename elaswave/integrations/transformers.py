@@ -23,7 +23,6 @@ from transformers.trainer_callback import ExportableState
 from transformers.utils.logging import set_verbosity
 
 from elaswave.errors import NotElastic
-from elaswave.integrations import training_arguments
 from elaswave.integrations.interface import checkpointing, framework_loop, launched
 from elaswave.integrations.interface.framework_seed import seed_of_job
 from elaswave.integrations.interface.launched import local_ranks, role, world
@@ -120,7 +119,7 @@ class Elastic(_AnyTrainer):
         role.end_main_tasks()
         remove_plugin()  # of an earlier Trainer
         # The job saves at a stop, and transformers' handler of SIGTERM would displace the job's.
-        with shadowed(args, fsdp=training_arguments.fsdp_when_off, enable_jit_checkpoint=False):
+        with shadowed(args, fsdp=None, enable_jit_checkpoint=False):
             super().__init__(model, args, *rest, **more)
         self.__fsdp: FsdpState | None = None
         if self.__sharding is not None and self.__sharding.is_fsdp2:

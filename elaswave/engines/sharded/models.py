@@ -11,7 +11,6 @@ from elaswave.engines.sharded.collectives.fsdp_collectives import FSDPAllGather,
 from elaswave.engines.sharded.core import EngineComponent
 from elaswave.engines.sharded.fsdp.meshes import Meshes, context_of, find_unregistered_and_meshes, grid_of
 from elaswave.engines.sharded.fsdp.unit_collectives import (
-    accumulate_within_batch,
     pack_gradients_unwidened,
     reduce_each_batch,
     replace_collectives,
@@ -92,8 +91,6 @@ class ShardedModels(EngineComponent[ShardedTraining]):
                 skip_gathers(unit, self.is_batch_discarded)
             elif self._member.is_exact:
                 pack_gradients_unwidened(unit)
-        else:
-            accumulate_within_batch(unit)
         if unit.mesh_info.is_spmd_mesh and module in engine.registered.modules:
             module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
         replace_collectives(unit, FSDPAllGather(engine, module, name), reduce, reduce.after_reduction)

@@ -1,4 +1,4 @@
-"""Replaces the functions of torch 2.13 to 2.16 that depend on the number of workers, or that wait for all workers.
+"""Replaces the functions of torch that depend on the number of workers, or that wait for all workers.
 
 Scripts import public functions before they join a job, so the private ones that these call are replaced.
 """

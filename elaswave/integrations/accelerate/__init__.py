@@ -473,7 +473,7 @@ class Accelerator(accelerate.Accelerator):
         """Hide sharded models and their optimizers from Accelerate's own saving and loading in this context."""
         return nullcontext() if self.__sharded is None else assigned(self, _models=[], _optimizers=[])
 
-    def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
+    def load_state(self, input_dir: str | Path | None = None, *args: Any, **more: Any) -> None:
         """Load a checkpoint. Before the first training loop the run resumes; after a loop it keeps its position."""
         if self.__training.is_training:
             reason = "can't be loaded within a loop over the training data"

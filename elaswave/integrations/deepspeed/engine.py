@@ -83,8 +83,6 @@ class EngineProxy:
             return
         real._flush_coalesced_reduction_zero12 = lambda optimizer: None  # so that the next line reduces nothing
         self._coalescing.close()
-        for hook in (real.module_forward_pre_hook, real.module_forward_post_hook):  # `destroy` leaves them before 0.20
-            hook.remove()
         real.destroy()
         real.module.zero_grad()  # the step may be half done
         vars(real.optimizer).clear()  # frees their tensors even if something still refers to these objects
@@ -183,7 +181,7 @@ def warm_up() -> None:
     """
     import_deepspeed()
     for name in IMPORTED_LATE:
-        with suppress(ImportError):  # names differ between releases; then the first engine takes longer
+        with suppress(ImportError):  # an untested release may lack it; then the first engine takes longer
             import_module(name)
     import_compiler()
     gc.collect()

@@ -40,6 +40,7 @@ RANK_GROUP = Patch(
     reads=(
         "sys:_getframe",
         "torch._C:{_current_graph_task_id, _is_fwd_grad_enabled}",
+        "torch.distributed:ProcessGroup._device_types",
         "torch.distributed.distributed_c10d:_world",
     ),
     reason=(
@@ -207,6 +208,7 @@ class RankGroup(_AnyGroup):
         return self
 
     supports_coalescing = supports_splitting = False
+    _device_types = (torch.device("cpu"),)  # torch would find no backend, which `monitored_barrier` asks for
 
     # -- values of the members ---------------------------------------------------------------------------------
 
@@ -387,22 +389,17 @@ class RankGroup(_AnyGroup):
         self.alltoall(outputs, input.split(in_sizes or [len(input) // size] * size))
         return completed_work([output])
 
-    def allgather_into_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> dist.Work:
+    def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> dist.Work:
         for output, given in zip(outputs, inputs, strict=True):
             self.all_gather_single(output, given)
         return completed_work([*outputs])
 
-    def reduce_scatter_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> dist.Work:
+    def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> dist.Work:
         for output, given in zip(outputs, inputs, strict=True):
             self.reduce_scatter_single(output, given, opts)
         return completed_work([*outputs])
 
     allreduce_coalesced = allreduce
-    all_gather_single_coalesced = allgather_into_tensor_coalesced  # names in other releases of torch
-    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced
-    _allgather_base = all_gather_single
-    _reduce_scatter_base = reduce_scatter_single
-    alltoall_base = all_to_all_single
 
     def barrier(self, opts: Any = None) -> dist.Work:
         if self._ranks is None:

@@ -352,7 +352,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if is_script_calling():
             return super().broadcast(obj, src)
         is_name = isinstance(obj, str | Path) and role.is_in_setup  # such as that of the checkpoints' folder
-        return type(obj)(launched.name_of_main_worker(str(obj))) if is_name else obj
+        return type(obj)(launched.name_of_main_worker(f"{obj}")) if is_name else obj
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over the ranks if the script asks, or within a validation by ranks.
@@ -365,7 +365,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         return run_reduction(super().reduce, tensor, group, reduce_op)
 
-    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+    def reduce_boolean_decision(self, decision: bool | torch.Tensor, all: bool = True) -> bool:
         """Return whether all ranks, or any, have decided for something.
 
         Lightning's own callbacks decide on every worker for all ranks, or by the files of the main worker.

@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 lazy from transformers.distributed.utils import TransformersDeviceMesh
 
 from elaswave.base.patches import Patch
-from elaswave.base.releases import installed, release_of
+from elaswave.base.releases import installed
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.parallelism import grid_for
@@ -39,7 +39,6 @@ TENSOR_PARALLEL_MODELS = Patch(
     switch="Only for a model with `tp_size` above 1; `ELASWAVE_OWN_PROCESSES=1` leaves the script as it is.",
 )
 
-FIRST_RELEASE = (5, 27)
 MIXIN = "transformers.distributed.mixin"
 ORIGIN = "tensor parallelism of transformers"
 REFUSED_STYLES = ("unit_colwise", "unit_rowwise", "packed_colwise", "packed_rowwise", "moe_tp_experts")
@@ -54,8 +53,8 @@ def serve_meshes() -> None:
     A model that needs a process group and gets none here lets an unedited script fall back.
     """
     mixin: Any = sys.modules.get(MIXIN)
-    is_known = release_of(installed("transformers") or "0.0") >= FIRST_RELEASE
-    if is_known and mixin is not None and not TENSOR_PARALLEL_MODELS.problem():
+    is_tested = TENSOR_PARALLEL_MODELS.is_tested_with(installed("transformers") or "0.0")
+    if is_tested and mixin is not None and not TENSOR_PARALLEL_MODELS.problem():
         mixin.initialize_distributed_mesh = partial(_meshes_of_job, mixin.initialize_distributed_mesh)
 
 

@@ -53,7 +53,7 @@ class Checkpoints:
         args = self.trainer.args
         is_resumed_here = resumed is not None and Path(resumed).resolve() == self._folder.resolve()
         checkpointing.note_saved_step(self.job, self.trainer.state.global_step if is_resumed_here else 0)
-        if args.save_strategy == "no" and not getattr(args, "enable_jit_checkpoint", False):
+        if args.save_strategy == "no" and not args.enable_jit_checkpoint:
             return
         has_shards = self.files is not None and not args.save_only_model
         checkpointing.own_folder(self.job, args.output_dir, has_shards=has_shards)

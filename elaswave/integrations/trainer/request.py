@@ -43,7 +43,7 @@ def take_sharding(args: Any) -> Sharding | None:
     from transformers' constructors. May be called again. Raises ConfigError for what can't be carried out.
     """
     is_new = args.fsdp and not (args.fsdp is True and (_taken_from(args) or {}).get("fsdp"))
-    if is_new or args.deepspeed or getattr(args, "parallelism_config", None):
+    if is_new or args.deepspeed or args.parallelism_config:
         taken = _plain_arguments(args)
         args.fsdp = True if args.fsdp else None
         args.fsdp_config = (_as_normalized(taken["fsdp_config"]) if args.fsdp else {}) | {TAKEN: taken}
@@ -114,7 +114,7 @@ def _plain_arguments(args: Any) -> dict[str, Any]:
     """Return the arguments that ask for sharding as JSON values, with the content of files in place of paths."""
     if args.deepspeed and args.fsdp:
         raise ConfigError("TrainingArguments.fsdp", str(args.fsdp), "excludes deepspeed; give one of them")
-    parallelism = parallelism_options(getattr(args, "parallelism_config", None), {})
+    parallelism = parallelism_options(args.parallelism_config, {})
     if args.deepspeed:
         refuse_groups(parallelism)
         return {"deepspeed": _content(args.deepspeed, "deepspeed")}

@@ -45,27 +45,6 @@ def test_arguments_and_their_copies_say_that_fsdp_is_on():
         assert copy.fsdp_config["xla"] is False
 
 
-@pytest.mark.parametrize("fsdp", [None, True])
-def test_a_release_that_makes_a_list_of_no_fsdp_finds_that_list(fsdp, monkeypatch):
-    module = adapter.training_arguments
-    post_init = module._post_init
-    seen = []
-
-    def as_in_older_releases(args):
-        post_init(args)
-        args.fsdp = []
-
-    class Own(adapter.Trainer):
-        def create_accelerator_and_postprocess(self):
-            seen.append(self.args.fsdp)
-            super().create_accelerator_and_postprocess()
-
-    monkeypatch.setattr(module, "_post_init", as_in_older_releases)
-    monkeypatch.setattr(module, "fsdp_when_off", None)
-    assert make(Own, fsdp=fsdp).args.fsdp == (fsdp or [])
-    assert seen == [[]]
-
-
 def test_a_trainer_has_the_plugin_that_it_asks_for_and_not_an_earlier_one():
     plain_args = adapter.TrainingArguments(use_cpu=True)
     trainer = make(fsdp=True, fsdp_config={"reshard_after_forward": False})

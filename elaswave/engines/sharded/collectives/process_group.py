@@ -126,10 +126,7 @@ class JobGroup(ElasticProcessGroup):
         return name_of_group(self)
 
     def _get_backend(self, device: torch.device) -> Any:
-        """Return this group as its own backend.
-
-        From torch 2.14 on, `batch_isend_irecv` asks for one, to find out whether it coalesces.
-        """
+        """Return this group as its own backend, which `batch_isend_irecv` asks whether it coalesces."""
         return self
 
     def getRank(self) -> int:

@@ -24,7 +24,6 @@ from elaswave.engines.sharded.fsdp.dtensors import (
     tensor_info_of,
 )
 from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard
-from elaswave.engines.sharded.fsdp.unit_collectives import has_accumulated_grad_field
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Degrees
 from elaswave.state.placeholders import ShardedTensorInfo
@@ -43,8 +42,6 @@ def reset_forward_backward(units: Sequence[tuple[Any, Unit]]) -> None:
         for fsdp_param in unit.fsdp_params:
             if hasattr(fsdp_param, "_unsharded_param"):
                 fsdp_param._unsharded_param.grad = None
-            if has_accumulated_grad_field(fsdp_param):
-                fsdp_param.unsharded_accumulated_grad = None
 
 
 def reshard_units(units: Sequence[tuple[Any, Unit]]) -> None:
@@ -78,7 +75,7 @@ def _reshard_parameter(fsdp_param: Any, mesh_info: FSDPMeshInfo) -> None:
     shard_rank = mesh_info.shard_mesh_rank
     fsdp_param.mesh_info = mesh_info
     fsdp_param._sharding_spec = _copy_without_caches(fsdp_param._sharding_spec)
-    getattr(fsdp_param, "_sharding_spec_by_dtype", {}).clear()  # from torch 2.15 on
+    fsdp_param._sharding_spec_by_dtype.clear()
     if fsdp_param.is_dtensor:
         fsdp_param._unsharded_dtensor_spec = _copy_without_caches(fsdp_param._unsharded_dtensor_spec)
         if hasattr(fsdp_param, "_unsharded_param"):

@@ -15,7 +15,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
 from elaswave.base.heap import live_instances
 from elaswave.engines.sharded.fsdp.default_group import BACKEND, ended_meshes
 from elaswave.engines.sharded.fsdp.dtensors import is_of_experts
-from elaswave.engines.sharded.fsdp.unit_collectives import Accumulates, AlwaysReduces
+from elaswave.engines.sharded.fsdp.unit_collectives import AlwaysReduces
 from elaswave.engines.sharded.fsdp.units import Unit, name_of_module
 from elaswave.engines.sharded.grid import AXES_BY_NAME, Grid
 from elaswave.errors import NotElastic
@@ -38,7 +38,7 @@ def mesh_info_of(mesh: DeviceMesh) -> tuple[FSDPMeshInfo, torch.device]:
 def find_unregistered_and_meshes(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]:
     """Search the heap, and return the name of a sharded module that is not `known`, if any, and all device meshes."""
     known_ids = {id(unit) for _, unit in known}
-    unit_classes = FSDPParamGroup, AlwaysReduces, Accumulates
+    unit_classes = FSDPParamGroup, AlwaysReduces
     instances = live_instances(DeviceMesh, *unit_classes)
     units = (instance for instance in instances if type(instance) in unit_classes and id(instance) not in known_ids)
     name = next((name_of_module(instance.modules[0]) for instance in units), "")

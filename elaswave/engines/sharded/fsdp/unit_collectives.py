@@ -79,51 +79,17 @@ def skip_gathers(unit: Unit, is_batch_discarded: Callable[[], bool]) -> None:
         unit.is_batch_discarded = is_batch_discarded
 
 
-def has_accumulated_grad_field(fsdp_param: Any) -> bool:
-    """Return whether an `FSDPParam` accumulates gradients in a field of its own, `unsharded_accumulated_grad`.
-
-    In torch 2.16, autograd accumulates in `.grad`, and this field is only a read-only name of that.
-    """
-    return "unsharded_accumulated_grad" in vars(fsdp_param)
-
-
-class Accumulates(FSDPParamGroup):
-    def post_backward(self, *unused: Any) -> None:
-        """Give zeros to the parameters that have no accumulated gradient, and then run FSDP2's `post_backward`.
-
-        Accumulated gradients are widened, so these zeros must be as wide.
-        """
-        fsdp_params = [*filter(has_accumulated_grad_field, trained_params(self))]
-        dtypes = {
-            sums.dtype for fsdp_param in fsdp_params if (sums := fsdp_param.unsharded_accumulated_grad) is not None
-        }
-        for fsdp_param in fsdp_params if self.reduce_grads and dtypes else ():
-            if fsdp_param.unsharded_accumulated_grad is None:
-                fsdp_param.unsharded_accumulated_grad = torch.zeros_like(
-                    fsdp_param.unsharded_param, dtype=next(iter(dtypes))
-                )
-        super().post_backward(*unused)
-
-
-def accumulate_within_batch(unit: Unit) -> None:
-    """Follow `set_requires_gradient_sync`, as for a loss that is computed in chunks."""
-    unit.__class__ = Accumulates
-
-
 def pack_gradients_unwidened(unit: Unit) -> None:
     """Reduce narrower gradients than float32 as they are: widening them changes no value.
 
-    From torch 2.15 on, float32 is the default, and each parameter has a policy of its own. Some gradients are widened
-    before they are summed over tensor-parallel ranks, which does change values.
+    FSDP2 reduces in float32 by default, and each parameter has a policy of its own. Some gradients are widened before
+    they are summed over tensor-parallel ranks, which does change values.
     """
     fsdp_params = unit.fsdp_params
     policy = fsdp_params[0].mp_policy
     if policy.reduce_dtype not in (None, torch.float32) or policy.param_dtype not in (torch.bfloat16, torch.float16):
         return
-    if any(
-        fsdp_param.mp_policy != policy or getattr(fsdp_param, "may_reduce_grad_outside_dp", False)
-        for fsdp_param in fsdp_params
-    ):
+    if any(fsdp_param.mp_policy != policy or fsdp_param.may_reduce_grad_outside_dp for fsdp_param in fsdp_params):
         return
     for holder in (unit, *fsdp_params):
         holder.mp_policy = replace(policy, reduce_dtype=policy.param_dtype)

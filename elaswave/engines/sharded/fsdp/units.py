@@ -75,7 +75,7 @@ def _check(module: FSDPModule, unit: Unit) -> None:
         reason = "has parameters of a special type, as for float8, which is not supported yet"
         remedy = "use plain ones"
     elif any(fsdp_param.sharded_param.grad_dtype != fsdp_param.sharded_param.dtype for fsdp_param in unit.fsdp_params):
-        # from 2.15 on, such parameters change their places in the buffer of gradients
+        # such parameters change their places in the buffer of gradients
         reason = "has parameters with a grad_dtype of their own"
         remedy = "leave that out, as gradients are summed exactly"
     elif any(

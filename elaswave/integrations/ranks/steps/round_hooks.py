@@ -23,7 +23,7 @@ from elaswave.script.variables.timeline import Timeline
 from elaswave.state.placeholders import is_sharded
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
-END_OF_ROUND: Any = object()  # comes in place of a batch
+END_OF_ROUND: Any = sentinel("END_OF_ROUND")  # comes in place of a batch
 SEES_LATER_VALUES = (
     "changed by a hook between batches, which a job that has shrunk runs before some of the earlier batches",
     "go on with all workers, or change it either in batches or in hooks",

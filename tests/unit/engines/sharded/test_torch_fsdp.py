@@ -189,16 +189,14 @@ def test_gradients_are_reduced_unwidened_only_where_that_changes_no_value():
     narrow = {"param_dtype": torch.bfloat16}
     cases = [(narrow, True), (narrow | {"reduce_dtype": torch.float32}, True), ({}, False)]
     cases.append((narrow | {"reduce_dtype": torch.float16}, False))
-    if hasattr(MixedPrecisionPolicy, "param_dtype_override_fn"):
-        cases.append((narrow | {"param_dtype_override_fn": lambda p: p.dtype if p.ndim == 1 else None}, False))
+    cases.append((narrow | {"param_dtype_override_fn": lambda p: p.dtype if p.ndim == 1 else None}, False))
     for options, is_unwidened in cases:
         model = nn.Linear(4, 4)
         fully_shard(model, mp_policy=MixedPrecisionPolicy(**options))
         ((_, unit),) = units_of([model])
         pack_gradients_unwidened(unit)
         model.unshard()
-        default = model.weight.dtype if torch.__version__ < "2.15" else torch.float32
-        assert ((unit._reduce_dtype or default) is torch.bfloat16) is is_unwidened, options
+        assert (unit._reduce_dtype is torch.bfloat16) is is_unwidened, options
 
 
 def test_what_can_not_be_resharded_is_refused_by_name():
