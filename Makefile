@@ -10,10 +10,10 @@ COUNT ?= 300
 ONLY ?= *
 PART ?= 1 2 3 4
 MARK ?= slow
-MATRIX ?= build/matrix
 TOOLKITS ?= build/toolkits
 CLUSTERS ?= build/clusters
 BIN := .venv/bin
+RIVALS := .venv/rivals
 # Tools call each other by name, as mutmut calls pyrefly.
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 PIP := $(BIN)/python -m pip install -qq --disable-pip-version-check
@@ -25,7 +25,7 @@ ANY_OF_ONLY = $$(echo '$(filter-out *,$(ONLY))' | sed -E 's/[, ]+/ or /g')
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests/|/transformers/models/.*/' elaswave .venv/lib || true
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-jobs test-slow compat constraints lint docs mutants matrix toolkits clusters automodel cuda bench gpu clean
+.PHONY: help demo check test test-jobs test-slow compat constraints lint docs mutants toolkits clusters automodel cuda bench torchft gpu clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1	/p' $(MAKEFILE_LIST)
@@ -61,9 +61,6 @@ docs: .venv/.stamp-docs  ## build the manual as a site in build/site; a broken l
 mutants: .venv/.stamp-mutation  ## see whether tests notice wrong decisions; SEED, COUNT and ONLY draw the sample
 	@PYTHONPATH=tests $(BIN)/python -m support.mutation --seed $(SEED) --count $(COUNT) '$(ONLY)'
 
-matrix: .venv/.stamp-run  ## kill a worker with every engine and framework, on old and new releases; ONLY picks some
-	@PYTHONPATH=tests $(BIN)/python -m support.matrix --folder '$(MATRIX)' '$(ONLY)'
-
 toolkits: .venv/.stamp-run  ## kill the main worker of each toolkit that the manual lists, with its own pins; ONLY picks some
 	@PYTHONPATH=tests $(BIN)/python -m toolkits --folder '$(TOOLKITS)' '$(ONLY)'
 
@@ -77,6 +74,7 @@ cuda: .venv/.stamp-dev .venv/.stamp-automodel  ## kill workers of torch's CUDA b
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -v -n 2 -m slow -k "$(ANY_OF_ONLY)" tests/cuda
 
 bench: .venv/.stamp-bench  ## measure the main figures of docs/benchmarks.md
+	@$(MAKE) --no-print-directory torchft || echo "==> torchft could not be installed, so the benches go on without it"
 	@$(BIN)/elaswave bench mttr
 	@$(BIN)/elaswave bench communicator --repetitions 9
 	@$(BIN)/elaswave bench snapshot --repetitions 60
@@ -87,6 +85,8 @@ bench: .venv/.stamp-bench  ## measure the main figures of docs/benchmarks.md
 	@$(BIN)/elaswave bench throughput --pacing
 	@$(BIN)/elaswave bench continual --parts "two domains" "permuted digits" "split digits" "split digits, by domain" \
 		text "two teachers" "binary weights" generator language
+
+torchft: $(RIVALS)/torchft/ready  ## install that rival of the benches, with a Python and a torch of its own
 
 gpu: .venv/.stamp-gpu  ## check on this machine's GPU what only a GPU can tell, in ten minutes; writes gpu.json
 	@$(BIN)/elaswave bench accelerator --out gpu.json
@@ -155,3 +155,13 @@ clean:  ## remove the environment and all caches; runs are kept
 	@$(PIP) --no-compile $(PINS) -e '.[bench]'
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run
+
+# torchft has builds only up to Python 3.13. uv finds that Python, also behind pyenv's shims, or downloads it.
+# torchft imports what newer releases of OpenTelemetry have dropped.
+$(RIVALS)/torchft/ready: .venv/.stamp-torch
+	@echo "==> installing torchft in $(@D), with Python 3.13 and the same release of torch (once; 6 GB)"
+	@$(PIP) --upgrade --target $(RIVALS)/uv uv
+	@PYENV_VERSION=3.13 $(RIVALS)/uv/bin/uv venv --quiet --clear --no-project --python 3.13 $(@D)
+	@$(BIN)/python -m pip --python $(@D) install -qq --disable-pip-version-check numpy torchft-nightly==2026.10.26 'opentelemetry-sdk<1.42' \
+		"torch==$$($(BIN)/python -c 'from importlib.metadata import version; print(version("torch").partition("+")[0])')"
+	@touch $@

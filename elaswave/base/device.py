@@ -138,24 +138,18 @@ class DeviceMemory(NamedTuple):
 
 
 def memory(device: torch.device) -> DeviceMemory:
-    """Return the free and total memory of a device in bytes, or zeros where torch doesn't report them."""
-    if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
-        return DeviceMemory(0, 0)
-    return DeviceMemory(*torch.accelerator.get_memory_info(device))
+    """Return the free and total memory of a device in bytes; zeros for the CPU."""
+    return DeviceMemory(0, 0) if device == CPU else DeviceMemory(*torch.accelerator.get_memory_info(device))
 
 
 def peak_memory(device: torch.device) -> int:
-    """Return this process's peak memory on a device in bytes, or 0 where torch doesn't report it."""
-    if device == CPU or not hasattr(torch.accelerator, "max_memory_allocated"):
-        return 0
-    return torch.accelerator.max_memory_allocated(device)
+    """Return this process's peak memory on a device in bytes; 0 for the CPU."""
+    return 0 if device == CPU else torch.accelerator.max_memory_allocated(device)
 
 
 def usable_memory(device: torch.device) -> int:
-    """Return the bytes of a device that this process has or could get, or 0 where torch doesn't report them."""
-    if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
-        return 0
-    return memory(device).free_bytes + torch.accelerator.memory_reserved(device)
+    """Return the bytes of a device that this process has or could get; 0 for the CPU."""
+    return 0 if device == CPU else memory(device).free_bytes + torch.accelerator.memory_reserved(device)
 
 
 def never_used_memory(device: torch.device) -> int:
@@ -211,7 +205,7 @@ def explain_error(error: BaseException, device: torch.device, remedy: str) -> No
     """Add a note to a device's error that says what it means for this worker; `remedy` is against too little memory."""
     if isinstance(error, torch.OutOfMemoryError):
         error.add_note(f"elaswave: {device} has too little memory for this worker: {remedy}")
-    elif isinstance(error, getattr(torch, "AcceleratorError", ())):
+    elif isinstance(error, torch.AcceleratorError):
         error.add_note(
             f"elaswave: {device} has failed, and this process can't use it any more; a new process replaces this one"
         )
@@ -249,11 +243,11 @@ def kind(device: torch.device) -> str:
 
 
 def serial(device: torch.device) -> str:
-    """Return the UUID that tells a GPU from all others, also on other hosts; empty where torch doesn't know it."""
-    return str(getattr(torch.cuda.get_device_properties(device), "uuid", "")) if device.type == "cuda" else ""
+    """Return the UUID that tells a GPU from all others, also on other hosts; empty for other devices."""
+    return str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
 
 
-def _tf32_settings() -> dict[str, bool | str]:
+def _tf32_settings() -> dict[str, bool]:
     """Return whether matrix products and convolutions round float32 to TF32 on a GPU.
 
     Scripts choose that, and so does `NVIDIA_TF32_OVERRIDE`, in which nodes may differ.
@@ -262,8 +256,6 @@ def _tf32_settings() -> dict[str, bool | str]:
     cudnn = torch.backends.cudnn
     if os.environ.get("NVIDIA_TF32_OVERRIDE") == "0":
         return {}
-    if not hasattr(cudnn, "conv"):  # before torch 2.9
-        return {"products": matmul.allow_tf32, "convolutions": cudnn.allow_tf32}
     return {"products": matmul.fp32_precision == "tf32", "convolutions": cudnn.conv.fp32_precision == "tf32"}
 
 

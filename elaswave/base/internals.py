@@ -61,7 +61,7 @@ TORCH_INTERNALS = Patch(
         "torch.utils.data._utils.fetch:_MapDatasetFetcher",
         "torch.utils.data._utils.worker:_worker_info",
         "torch.utils.data.dataloader:DataLoader._iterator",
-        "torch.distributed:ProcessGroup.{_allgather_base, _reduce_scatter_base, _start_coalescing, _end_coalescing}",
+        "torch.distributed:ProcessGroup.{_start_coalescing, _end_coalescing}",
         "torch.distributed.checkpoint.filesystem:_StorageInfo",
     ),
     reason="Every job notices changed tensors, hands over the state of modules and optimizers, and writes checkpoints.",

@@ -45,7 +45,7 @@ SHARED_BYTES_MIN = 256 << 20
 LOCKED_BYTES_MIN = 1 << 30
 FREE_SHARE = 0.9  # of an accelerator's memory; if less is free, another process uses it
 SPACE_BYTES_MIN = 256 << 20
-CUDA_PATCHES = ("cuda-internals", "gpu-gate", "nccl-backstop")  # other builds of torch lack their targets
+CUDA_PATCHES = ("cuda-internals", "gpu-gate")  # other builds of torch lack their targets
 WITHOUT_NCCL = "or accept far slower steps with ELASWAVE_SETTINGS=--elasticity.collectives=links"
 TRIAL_TIMEOUT_S = 1800
 FAST_CLOCKS = ("tsc", "kvm-clock", "arch_sys_counter", "hyperv_clocksource_tsc_page")

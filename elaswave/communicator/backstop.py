@@ -16,15 +16,6 @@ from typing import Any
 
 from elaswave.base.clock import Deadline
 from elaswave.base.kernels import library
-from elaswave.base.patches import Patch
-
-NCCL_BACKSTOP = Patch(
-    name="nccl-backstop",
-    reads=("torch.distributed:ProcessGroupNCCL._comm_ptr",),
-    reason="A thread in C revokes NCCL's communicator if a worker stands still in CUDA with Python's lock.",
-    tested="torch",
-    switch="`elasticity.collectives = 'links'`. Without this name, or before NCCL 2.28, only Python aborts NCCL.",
-)
 
 POLL_MS = 50
 FROZEN_POLLS = 20  # without a sign of the guard, which wakes up as often
@@ -51,16 +42,6 @@ def _nccl_function(name: str) -> Any:
     return None
 
 
-def _communicator_of(backend: Any) -> int:
-    """Return the address of a backend's NCCL communicator; 0 if this torch doesn't tell."""
-    if hasattr(backend, "comm_ptr"):  # the backend nccl2
-        return backend.comm_ptr
-    if NCCL_BACKSTOP.problem():
-        return 0
-    NCCL_BACKSTOP.check()
-    return backend._comm_ptr()
-
-
 class Backstop:
     """A thread in C that revokes an NCCL communicator after a failure, if Python can't run.
 
@@ -77,11 +58,11 @@ class Backstop:
         self._communicator = 0
 
     def arm(self, backend: Any) -> None:
-        """Start the watching thread, if this NCCL and torch allow it.
+        """Start the watching thread, if this NCCL allows it.
 
         Call this once the communicator exists, from a thread whose current GPU is the group's.
         """
-        if _nccl_function("ncclCommGetAsyncError") is None or not (communicator := _communicator_of(backend)):
+        if _nccl_function("ncclCommGetAsyncError") is None or not (communicator := backend.comm_ptr):
             return
         self._communicator = communicator
         compiled = library.load(library.BACKSTOP)

@@ -111,12 +111,12 @@ class ElasticProcessGroup(dist.ProcessGroup):
             output.copy_(whole[self.group.rank])
         return completed_work(list(outputs))
 
-    def _allgather_base(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> dist.Work:
+    def all_gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> dist.Work:
         _in_place(output, lambda whole: self.group.all_gather(input.contiguous().view(-1), whole.view(-1)))
         return completed_work([output])
 
     # pyrefly: ignore [bad-override]
-    def alltoall_base(
+    def all_to_all_single(
         self, output: torch.Tensor, input: torch.Tensor, output_sizes: Any = (), input_sizes: Any = (), opts: Any = None
     ) -> dist.Work:
         """Send each rank its part of `input`, and receive each rank's part into `output`.
@@ -135,7 +135,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
         _in_place(output, exchange)
         return completed_work([output])
 
-    def _reduce_scatter_base(
+    def reduce_scatter_single(
         self, outputTensor: torch.Tensor, inputTensor: torch.Tensor, opts: Any = None
     ) -> dist.Work:
         average = _is_average(opts)
@@ -148,12 +148,8 @@ class ElasticProcessGroup(dist.ProcessGroup):
     # pyrefly: ignore [bad-override]
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[list[torch.Tensor]], opts: Any = None) -> dist.Work:
         for output, parts in zip(outputs, inputs, strict=True):
-            self._reduce_scatter_base(output, torch.cat([part.reshape(-1) for part in parts]), opts)
+            self.reduce_scatter_single(output, torch.cat([part.reshape(-1) for part in parts]), opts)
         return completed_work(list(outputs))
-
-    all_gather_single = _allgather_base  # names in newer releases of torch
-    reduce_scatter_single = _reduce_scatter_base
-    all_to_all_single = alltoall_base  # pyrefly: ignore [bad-override]
 
     # pyrefly: ignore [bad-override]
     def barrier(self, opts: Any = None) -> dist.Work:
@@ -172,9 +168,8 @@ class ElasticProcessGroup(dist.ProcessGroup):
 
 
 OPERATIONS = (
-    *("allreduce", "allreduce_coalesced", "reduce", "reduce_scatter", "_reduce_scatter_base", "reduce_scatter_single"),
-    *("allgather", "_allgather_base", "all_gather_single", "gather", "alltoall_base", "all_to_all_single"),
-    *("broadcast", "scatter", "barrier", "send", "recv"),
+    *("allreduce", "allreduce_coalesced", "reduce", "reduce_scatter", "reduce_scatter_single", "allgather"),
+    *("all_gather_single", "gather", "all_to_all_single", "broadcast", "scatter", "barrier", "send", "recv"),
 )
 
 

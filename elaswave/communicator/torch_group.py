@@ -12,7 +12,7 @@ failure or an error of the group interrupts is finished over the built-in transp
 
 `NCCL_RUNTIME_CONNECT` is 0, so that groups connect in the background. The job's groups use
 `TORCH_NCCL_ASYNC_ERROR_HANDLING=0`, so that an error ends no worker. An empty `NCCL_ALGO` allows NVLS, which torch
-2.16 excludes in deterministic mode.
+excludes in deterministic mode.
 
 gloo listens at the same address as the built-in transport. An operation of gloo that all workers have begun may take
 30 s, and then counts as an error of the group.
@@ -29,7 +29,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.torch_version import TorchVersion
 
 from elaswave.base.clock import Deadline
 from elaswave.base.device import CPU
@@ -75,10 +74,8 @@ Sampling = AbstractContextManager[None] | None  # of an operation, for a `Checks
 NON_BLOCKING_VARIABLE = (
     "TORCH_NCCL_USE_COMM_NONBLOCKING"  # torch's own switch, which the options of a group would override
 )
-ALGORITHM_VARIABLE = "NCCL_ALGO"
 _ENVIRONMENT_LOCK = threading.Lock()  # an abandoned group may still be forming, and the environment is one
 ABORTED = "the process group was aborted, as a link to a worker has closed"
-OLDEST_TORCH = "2.10"  # before, two threads of torch ask NCCL at once how far a group is, which can hang
 
 
 def resolve(kind: Collectives, device: torch.device) -> Collectives:
@@ -107,8 +104,8 @@ def why_slow(device: torch.device) -> str:
     if device.type != "cuda" or not _problem(Collectives.NCCL, device):
         return ""
     return (
-        f"gradients travel through the host's memory, which may take most of a step: NCCL needs torch "
-        f"{OLDEST_TORCH} or newer, built with it, and this is {torch.__version__}"
+        "gradients travel through the host's memory, which may take most of a step: "
+        f"torch {torch.__version__} is built without NCCL"
     )
 
 
@@ -123,10 +120,8 @@ def _problem(kind: Collectives, device: torch.device) -> str:
     by_nccl = kind is Collectives.NCCL
     if by_nccl and device.type != "cuda":
         return f"needs gradients on CUDA devices, and here they are on {device.type!r}; use 'links' or 'gloo'"
-    available = dist.is_available() and (dist.is_nccl_available() if by_nccl else dist.is_gloo_available())
-    is_old = by_nccl and TorchVersion(torch.__version__) < OLDEST_TORCH
-    if is_old or not available or not hasattr(dist.HashStore, "list_keys"):
-        return f"is missing in torch {torch.__version__}, or this torch is too old; use 'links'"
+    if not (dist.is_nccl_available() if by_nccl else dist.is_gloo_available()):
+        return f"is missing in torch {torch.__version__}; use 'links'"
     if not by_nccl and (problem := GLOO_INTERNALS.problem()):
         return f"can't be used: torch {problem}; use 'links'"
     return ""
@@ -140,44 +135,29 @@ def _create_gloo_group(store: dist.Store, rank: int, size: int, timeout: timedel
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
-def _is_nccl2() -> bool:
-    """Return whether `ProcessGroupNCCL` is another name of the class `ProcessGroupNCCL2`, as from torch 2.16 on."""
-    return dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
-
-
 def _create_nccl_group(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
     """Create an NCCL process group that connects with its first operation.
 
-    Non-blocking mode limits the time for this. In torch 2.13, `_reduce_scatter_base` and `_allgather_base` wait for a
-    connection that is in progress; others fail, such as `alltoall_base`.
-
-    `ProcessGroupNCCL2` would connect in its constructor, under the lock, and on the GPU with the number of its rank. It
-    has one timeout for connecting and for operations, so `TorchGroup` raises that once it has connected.
+    Non-blocking mode limits the time for this. Without `lazy_init` and `device_id`, it would connect in its
+    constructor, under the lock, and on the GPU with the number of its rank. It has one timeout for connecting and for
+    operations, so `TorchGroup` raises that once it has connected.
     """
     for name, value in NCCL_SETTINGS.items():
         os.environ.setdefault(name, value)
     torch.cuda.set_device(device)  # the current device is a setting of each thread
-    options = dist.ProcessGroupNCCL.Options()
-    options.config.blocking = int(os.environ.get(NON_BLOCKING_VARIABLE) == "0")  # pyrefly: ignore [missing-attribute]
-    options._timeout = timedelta(seconds=FORM_TIMEOUT_S) if _is_nccl2() else WATCHDOG_TIMEOUT
-    if _is_nccl2():
-        options.lazy_init = True  # pyrefly: ignore [missing-attribute]
-    placement: dict[str, Any] = {"device_id": device} if _is_nccl2() else {}
+    options = dist.ProcessGroupNCCL2.Options()
+    options.config.blocking = int(os.environ.get(NON_BLOCKING_VARIABLE) == "0")
+    options._timeout = timedelta(seconds=FORM_TIMEOUT_S)
+    options.lazy_init = True
     with _ENVIRONMENT_LOCK:
         given = {name: os.environ[name] for name in GROUP_SETTINGS if name in os.environ}  # torchrun sets the first
         os.environ.update(GROUP_SETTINGS)
         try:
-            backend = dist.ProcessGroupNCCL(store, rank, size, options, **placement)
+            return dist.ProcessGroupNCCL2(store, rank, size, options, device_id=device)
         finally:
             for name in GROUP_SETTINGS.keys() - given:
                 del os.environ[name]
             os.environ.update(given)
-        # torch has excluded NCCL's fastest algorithm, which changes only sums of floats. Allow it again, but not for
-        # `ProcessGroupNCCL2`: it excludes it while it connects, which another group may be doing right now.
-        # All members must have the same setting.
-        if ALGORITHM_VARIABLE not in os.environ and not _is_nccl2():
-            os.unsetenv(ALGORITHM_VARIABLE)
-    return backend
 
 
 class NoMemoryAccess:
@@ -276,7 +256,7 @@ class TorchGroup(NoMemoryAccess):
         try:
             self._backend = create_backend()
             sums = self._connect()
-            if self.device != CPU and _is_nccl2():
+            if self.device != CPU:
                 self._backend.set_timeout(WATCHDOG_TIMEOUT)
             self.state = self.READY if sums == [self.size] * self.size else f"{self.size} ones add up to {sums}"
         except Exception as error:  # after any error, the job goes on over the built-in transport
@@ -294,7 +274,7 @@ class TorchGroup(NoMemoryAccess):
             part = self._reduce_rows(addends, lambda launch, _: launch().wait())
             if self.device != CPU:  # the first launch has made NCCL's communicator, and its kernel may never end
                 self._guard.backstop.arm(self._backend)
-            self._backend._allgather_base(sums, part).wait()
+            self._backend.all_gather_single(sums, part).wait()
             if self.device == CPU:
                 return sums.tolist()
             # NCCL connects two members at their first message, and can't hear of a lost one meanwhile.
@@ -337,7 +317,7 @@ class TorchGroup(NoMemoryAccess):
         """
         if self._needs_no_blocks(x, out, spans):
             self._run(
-                partial(self._live_backend._reduce_scatter_base, out, x),
+                partial(self._live_backend.reduce_scatter_single, out, x),
                 self.checksums and self.checksums.reducing(out, x),
             )
             return
@@ -375,10 +355,10 @@ class TorchGroup(NoMemoryAccess):
         part = rows.new_empty(rows.shape[1])
         if self.device == CPU:  # gloo doesn't report the completion of a reduction, only that of an exchange
             received = torch.empty_like(rows)
-            run(partial(self._live_backend.alltoall_base, received.view(-1), rows.view(-1), [], []), None)
+            run(partial(self._live_backend.all_to_all_single, received.view(-1), rows.view(-1), [], []), None)
             return torch.sum(received, 0, out=part)
         sampling = self.checksums and self.checksums.reducing(part, rows)
-        run(partial(self._live_backend._reduce_scatter_base, part, rows.view(-1)), sampling)
+        run(partial(self._live_backend.reduce_scatter_single, part, rows.view(-1)), sampling)
         return part
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
@@ -388,7 +368,8 @@ class TorchGroup(NoMemoryAccess):
         """
         if self._needs_no_blocks(out, x, spans):
             self._run(
-                partial(self._live_backend._allgather_base, out, x), self.checksums and self.checksums.gathering(out, x)
+                partial(self._live_backend.all_gather_single, out, x),
+                self.checksums and self.checksums.gathering(out, x),
             )
             return
         offset = 0
@@ -399,7 +380,7 @@ class TorchGroup(NoMemoryAccess):
             part[:local_size].copy_(x[offset : offset + local_size])
             rows = part.new_empty(self.size, width)
             sampling = self.checksums and self.checksums.gathering(rows, part)
-            self._run(partial(self._live_backend._allgather_base, rows.view(-1), part), sampling)
+            self._run(partial(self._live_backend.all_gather_single, rows.view(-1), part), sampling)
             for row, member_spans in zip(rows, block, strict=True):
                 spread(row, member_spans, out)
             offset += local_size
@@ -502,8 +483,8 @@ class TorchGroup(NoMemoryAccess):
                     return error
             finally:
                 self._launch_lock.release()
-        get_error = getattr(self._backend, "get_error", None)
-        name = "SUCCESS" if get_error is None else get_error().name
+        backend = self._backend
+        name = "SUCCESS" if backend is None else backend.get_error().name
         return "" if name == "SUCCESS" else name
 
     def fail(self, why: str) -> None:

@@ -74,11 +74,6 @@ FOR_GOOD = (
 )
 
 
-def _is_device_failure(error: Exception) -> bool:
-    """Return whether an error means that the device itself has failed, so that no other backend would help."""
-    return isinstance(error, getattr(torch, "AcceleratorError", ()))
-
-
 def _name_of(members: Sequence[str]) -> str:
     return hashlib.blake2b(",".join(members).encode(), digest_size=8).hexdigest()
 
@@ -208,7 +203,7 @@ class CollectiveBackend:
             for group in groups:
                 group.confirm()  # an abort leaves wrong bytes, too
         except RuntimeError as error:
-            if _is_device_failure(error):
+            if isinstance(error, torch.AcceleratorError):
                 raise
             why = f"{type(error).__name__}: {error}"
         rows, summaries = reports.exchange(
@@ -288,7 +283,7 @@ class CollectiveBackend:
         The others may otherwise continue, or block in that collective. This raises PeerLost once the nodes have
         published a new view of the membership.
         """
-        if _is_device_failure(error):
+        if isinstance(error, torch.AcceleratorError):
             raise error
         groups = self._unconfirmed
         self.end()
@@ -418,7 +413,7 @@ class CollectiveBackend:
             self.end()
             raise
         except (RuntimeError, DeadlineExceeded) as error:
-            if _is_device_failure(error):
+            if isinstance(error, torch.AcceleratorError):
                 raise
             self.end()  # frees members that wait for this worker in the process group
             return None, f"{type(error).__name__}: {error}"

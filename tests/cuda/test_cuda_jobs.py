@@ -49,7 +49,7 @@ def healthy(folder, case):
 @pytest.mark.parametrize(
     "case",
     [
-        *("loop", "loop sharded", "loop sharded offload", "loop sharded nccl2"),
+        *("loop", "loop sharded", "loop sharded offload"),
         *("accelerate", "accelerate sharded", "lightning", "lightning sharded", "fabric", "fabric sharded"),
         *("trainer", "trainer lora map-by-rank", "trainer zero3", "trainer zero3 offload", "trainer zero3 lora"),
         *("trl zero2", "pipeline 1"),
@@ -156,7 +156,6 @@ def test_the_rank_of_a_lost_gpu_stays_empty(case, folder):
 
 
 def test_a_survivor_is_freed_that_stands_still_in_a_launch_with_pythons_lock(folder):
-    """From torch 2.16 on, its backend is nccl2."""
     run = train(folder, "killed", "loop sharded silent", machine={"queue_length": 4, "keeps_lock": True})
     run.check_same_bits(healthy(folder, "loop sharded"))
     log = run.machine.log("queue-full", "nccl-revoked", "nccl-aborted")

@@ -29,10 +29,10 @@ WIDTH = 1 << 14  # of each parameter
 class LeanNccl(Nccl):
     """As NCCL, it takes no memory of torch's. The other members have the same gradients."""
 
-    def _reduce_scatter_base(self, out: torch.Tensor, rows: torch.Tensor) -> Work:
+    def reduce_scatter_single(self, out: torch.Tensor, rows: torch.Tensor) -> Work:
         return self._later(lambda: out.copy_(rows[: len(out)]).mul_(len(rows) // len(out)), out, rows)
 
-    def _allgather_base(self, rows: torch.Tensor, part: torch.Tensor) -> Work:
+    def all_gather_single(self, rows: torch.Tensor, part: torch.Tensor) -> Work:
         return self._later(lambda: [row.copy_(part) for row in rows.view(-1, len(part))], rows, part)
 
 
@@ -40,7 +40,7 @@ class LeanNccl(Nccl):
 def small_buckets(monkeypatch):
     """As many buckets as a large model has."""
     monkeypatch.setattr("elaswave.state.numerics.overlapped_reduction.BUCKET_ELEMENTS_MIN", 1)
-    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", LeanNccl, raising=False)
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL2", LeanNccl, raising=False)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
 
 

@@ -55,27 +55,47 @@ class Work:
 
 
 class Nccl:
+    """As torch's: it connects in its constructor unless `lazy_init` is set, within its one timeout."""
+
     class Options:
+        lazy_init = False
+
         def __init__(self) -> None:
             self.config = SimpleNamespace(blocking=1)
 
+    comm_ptr = 0  # a torch that has NCCL would be asked about any other
     error = ErrorType.SUCCESS
     made: list[Any] = []  # noqa: RUF012
     awaited_on: list[torch.Stream] = []  # noqa: RUF012
+    lost_ranks = frozenset[int]()  # these wait for a member that is lost, until `times_out` is set
+    waits = threading.Event()
+    times_out = threading.Event()
 
-    def __init__(self, store: dist.Store, rank: int, size: int, options: Options) -> None:
-        self.blocking, self.ended, self.read = options.config.blocking, threading.Event(), None
+    def __init__(self, store: dist.Store, rank: int, size: int, options: Options, device_id: Any = None) -> None:
+        self.blocking, self.ended, self.connects_late = options.config.blocking, threading.Event(), None
         self._stream, self.handles_errors = torch.Stream(DEVICE), variable("TORCH_NCCL_ASYNC_ERROR_HANDLING")
-        if torch.are_deterministic_algorithms_enabled() and variable("NCCL_ALGO") is None:
-            os.putenv("NCCL_ALGO", "^NVLS")
         self.timeout, self.sleeps_ms = options._timeout, variable("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC")
+        self.device, self._rank, self.connect_timeout = device_id, rank, None
         self.made.append(self)
+        if not options.lazy_init:
+            self._connect()
+
+    def _connect(self) -> None:
+        if self.connect_timeout is None:
+            self.connect_timeout, self.connects_late = self.timeout, variable("NCCL_RUNTIME_CONNECT")
+        if self._rank in self.lost_ranks:
+            self.waits.set()
+            self.times_out.wait(120)
+            raise RuntimeError("timed out while connecting")
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.timeout = timeout
 
     def abort(self) -> None:
         self.ended.set()
 
     def _later(self, do: Callable[[], object], *tensors: torch.Tensor) -> Work:
-        self.read = self.read or {name: variable(name) for name in ("NCCL_ALGO", "NCCL_RUNTIME_CONNECT")}
+        self._connect()
         done = torch.Event(DEVICE)
         self._stream.wait_stream(torch.accelerator.current_stream())
         with self._stream:
@@ -85,10 +105,10 @@ class Nccl:
             one.record_stream(self._stream)
         return Work(done)
 
-    def _reduce_scatter_base(self, out: torch.Tensor, rows: torch.Tensor) -> Work:
+    def reduce_scatter_single(self, out: torch.Tensor, rows: torch.Tensor) -> Work:
         return self._later(lambda: out.copy_(rows[: len(out)] * 2), out, rows)
 
-    def _allgather_base(self, rows: torch.Tensor, part: torch.Tensor) -> Work:
+    def all_gather_single(self, rows: torch.Tensor, part: torch.Tensor) -> Work:
         return self._later(lambda: rows.copy_(part.repeat(2)), rows, part)
 
     def _start_coalescing(self) -> None:
@@ -109,37 +129,6 @@ class Nccl:
         return self.error
 
 
-class Nccl2(Nccl):
-    """As torch 2.16's: it connects in its constructor unless `lazy_init` is set, within its one timeout."""
-
-    class Options(Nccl.Options):
-        lazy_init = False
-
-    lost_ranks = frozenset[int]()  # these wait for a member that is lost, until `times_out` is set
-    waits = threading.Event()
-    times_out = threading.Event()
-
-    def __init__(self, store: dist.Store, rank: int, size: int, options: Options, device_id: Any = None) -> None:
-        super().__init__(store, rank, size, options)
-        self.device, self._rank, self.connect_timeout = device_id, rank, None
-        if not options.lazy_init:
-            self._connect()
-
-    def _connect(self) -> None:
-        self.connect_timeout = self.connect_timeout or self.timeout
-        if self._rank in self.lost_ranks:
-            self.waits.set()
-            self.times_out.wait(120)
-            raise RuntimeError("timed out while connecting")
-
-    def _later(self, do: Callable[[], object], *tensors: torch.Tensor) -> Work:
-        self._connect()
-        return super()._later(do, *tensors)
-
-    def set_timeout(self, timeout: timedelta) -> None:
-        self.timeout = timeout
-
-
 @pytest.fixture
 def job() -> Iterator[Job]:
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
@@ -148,7 +137,7 @@ def job() -> Iterator[Job]:
 
 @pytest.fixture
 def members(job: Job, monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(dist, "ProcessGroupNCCL", Nccl, raising=False)
+    monkeypatch.setattr(dist, "ProcessGroupNCCL2", Nccl, raising=False)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     for name in [name for name in os.environ if "NCCL" in name]:
         monkeypatch.delenv(name)
@@ -168,8 +157,8 @@ def group(members: Any) -> Iterator[TorchGroup]:
 def test_members_that_will_send_to_each_other_connect_while_the_group_forms(is_all_to_all, peers, members: Any):
     members = SimpleNamespace(**vars(members) | {"size": 4, "members": tuple("abcd")})
     with (
-        patch.object(Nccl, "_allgather_base", lambda self, rows, part: self._later(lambda: rows.fill_(4), rows)),
-        patch.object(Nccl, "_reduce_scatter_base", lambda self, out, rows: self._later(lambda: out.fill_(4), out)),
+        patch.object(Nccl, "all_gather_single", lambda self, rows, part: self._later(lambda: rows.fill_(4), rows)),
+        patch.object(Nccl, "reduce_scatter_single", lambda self, out, rows: self._later(lambda: out.fill_(4), out)),
         patch.object(Nccl, "send", autospec=True, side_effect=Nccl.send) as send,
         patch.object(Nccl, "recv", autospec=True, side_effect=Nccl.recv) as receive,
     ):
@@ -185,9 +174,9 @@ def test_gpus_exchange_by_nccl_unless_something_else_is_set(monkeypatch: pytest.
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     assert resolve(auto, gpu) is Collectives.NCCL
     assert resolve(Collectives.LINKS, gpu) is resolve(auto, DEVICE) is Collectives.LINKS
-    monkeypatch.setattr(torch, "__version__", "2.9.1")
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
     assert resolve(auto, gpu) is Collectives.LINKS
-    assert "needs torch 2.10" in why_slow(gpu)
+    assert "built without NCCL" in why_slow(gpu)
     assert not why_slow(DEVICE)
 
 
@@ -201,31 +190,29 @@ def test_groups_that_are_made_at_once_all_survive_errors(members: Any):
     assert variable("TORCH_NCCL_ASYNC_ERROR_HANDLING") is None
 
 
-def test_members_connect_beside_the_training_and_by_any_algorithm(group: TorchGroup):
+def test_members_connect_beside_the_training(group: TorchGroup):
     assert group.state == TorchGroup.READY
     assert Nccl.awaited_on[-1] != torch.accelerator.current_stream()
     assert Nccl.made[-1].blocking == 0
-    assert Nccl.made[-1].read == {"NCCL_ALGO": None, "NCCL_RUNTIME_CONNECT": b"0"}
+    assert Nccl.made[-1].connects_late == b"0"
     assert Nccl.made[-1].handles_errors == b"0"
     assert variable("TORCH_NCCL_ASYNC_ERROR_HANDLING") is None  # groups of the script end the process
 
 
-def test_with_the_new_class_a_group_forms_on_its_own_gpu_while_another_waits_for_a_lost_member(
+def test_a_group_forms_on_its_own_gpu_while_another_waits_for_a_lost_member(
     members: Any, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(dist, "ProcessGroupNCCL", Nccl2)
-    monkeypatch.setattr(dist, "ProcessGroupNCCL2", Nccl2, raising=False)
-    monkeypatch.setattr(Nccl2, "lost_ranks", {1})
+    monkeypatch.setattr(Nccl, "lost_ranks", {1})
     earlier = TorchGroup(SimpleNamespace(**vars(members) | {"rank": 1}), Collectives.NCCL, DEVICE, "127.0.0.1")
     try:
-        assert Nccl2.waits.wait(30)
+        assert Nccl.waits.wait(30)
         group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         group.thread.join(30)
         group.end()
         assert earlier.state == ""
         assert group.state == TorchGroup.READY
     finally:
-        Nccl2.times_out.set()
+        Nccl.times_out.set()
     earlier.thread.join(30)
     earlier.end()
     assert "timed out" in earlier.state

@@ -25,6 +25,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from support.blocking_pairs import Pairs, listen
+from torch._C._distributed_c10d import ErrorType
 
 from elaswave.communicator import guard, torch_group
 from elaswave.core import collective_backend
@@ -32,12 +33,13 @@ from elaswave.core import collective_backend
 
 class Nccl:
     gathered_bytes = 0  # of this member, in gathers of bytes; unlike NCCL, it copies them to the host
+    comm_ptr = 0  # a torch that has NCCL would be asked about any other
 
     class Options:
         def __init__(self) -> None:
             self.config = SimpleNamespace(blocking=1)
 
-    def __init__(self, store: dist.Store, rank: int, size: int, options: Any) -> None:
+    def __init__(self, store: dist.Store, rank: int, size: int, options: Any, device_id: torch.device) -> None:
         self._gloo = torch_group._create_gloo_group(store, rank, size, timedelta(seconds=60), "127.0.0.1")
         self._size = size
         self._pairs: Pairs | None = None
@@ -54,6 +56,12 @@ class Nccl:
         order.unlink()
         return True
 
+    def set_timeout(self, timeout: timedelta) -> None:
+        pass
+
+    def get_error(self) -> ErrorType:
+        return ErrorType.SUCCESS
+
     def abort(self) -> None:
         self._aborted.set()
         if self._pairs is not None:
@@ -61,23 +69,23 @@ class Nccl:
         self._gloo.abort()
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._gloo))  # unlike NCCL's, its end waits for open operations
 
-    def _reduce_scatter_base(self, out: torch.Tensor, rows: torch.Tensor) -> Any:
+    def reduce_scatter_single(self, out: torch.Tensor, rows: torch.Tensor) -> Any:
         near = rows.cpu()
         theirs = torch.empty_like(near)
-        work = self._gloo.alltoall_base(theirs, near, [], [])
+        work = self._gloo.all_to_all_single(theirs, near, [], [])
         if self._is_due("DIES_IN_NCCL"):
             work.wait()
             os.kill(os.getpid(), signal.SIGKILL)
         return self._then(work, lambda: out.copy_(theirs.view(self._size, -1).sum(0)))
 
-    def _allgather_base(self, rows: torch.Tensor, part: torch.Tensor) -> Any:
+    def all_gather_single(self, rows: torch.Tensor, part: torch.Tensor) -> Any:
         if rows.dtype is torch.uint8:
             self._gathers += 1
             Nccl.gathered_bytes += part.nbytes
             if self._gathers > int(os.environ.get("FAILS_AFTER", "0")) and self._is_due("DIES_IN_GATHER"):
                 os.kill(os.getpid(), signal.SIGKILL)
         near = torch.empty(rows.shape, dtype=rows.dtype)
-        return self._then(self._gloo._allgather_base(near, part.cpu()), lambda: rows.copy_(near))
+        return self._then(self._gloo.all_gather_single(near, part.cpu()), lambda: rows.copy_(near))
 
     def _start_coalescing(self) -> None:
         self._sends = [[] for _ in range(self._size)]
@@ -109,7 +117,7 @@ class Nccl:
         """In the first batch, which all members have while the group forms."""
         listener, name = listen()
         names = torch.empty(self._size, dtype=torch.int64, device="cpu")
-        self._gloo._allgather_base(names, torch.tensor([name], device="cpu")).wait()
+        self._gloo.all_gather_single(names, torch.tensor([name], device="cpu")).wait()
         return Pairs(self._rank, listener, names.tolist())
 
     def _then(self, work: Any, do: Callable[[], object]) -> Any:
@@ -134,7 +142,7 @@ def _serial(_: torch.device) -> str:
     return "shared" if shares else str(os.getpid())
 
 
-dist.ProcessGroupNCCL = Nccl
+dist.ProcessGroupNCCL2 = Nccl
 torch.cuda.set_device = lambda device: None
 torch_group._problem = lambda kind, device: ""
 collective_backend.serial = _serial

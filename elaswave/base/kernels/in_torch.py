@@ -250,18 +250,14 @@ PLAIN = SimpleNamespace(
 
 def _kernels(device: torch.device) -> ModuleType | SimpleNamespace:
     """Return Triton's kernels if they work on the device with the same bits, or else the plain torch operations."""
-    return PLAIN if device.type not in KINDS or why_not(device) else _in_triton()
-
-
-def _in_triton() -> ModuleType:
-    return in_triton
+    return PLAIN if device.type not in KINDS or why_not(device) else in_triton
 
 
 @cache
 def why_not(device: torch.device) -> str:
     """Return the reason why a device doesn't use Triton's kernels; empty if it does."""
     try:
-        kernels = _in_triton()
+        kernels = in_triton  # its first use imports it
     except ImportError as error:
         return f"there is no Triton ({error})"
     try:

@@ -144,16 +144,13 @@ CONTENDERS = (GLOO, *TRANSPORTS)
 
 Call = Callable[[], object]
 
-# newer releases of torch have these under another name, and warn about the old one
-_REDUCE_SCATTER = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-_ALL_GATHER = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 # torch's group of all ranks, with the methods of `Group`
 _GLOO_GROUP = SimpleNamespace(
     send=dist.send,
     recv=dist.recv,
     all_reduce=dist.all_reduce,
-    reduce_scatter=lambda whole, part: _REDUCE_SCATTER(part, whole),
-    all_gather=lambda part, whole: _ALL_GATHER(whole, part),
+    reduce_scatter=lambda whole, part: dist.reduce_scatter_single(part, whole),
+    all_gather=lambda part, whole: dist.all_gather_single(whole, part),
 )
 
 

@@ -108,7 +108,7 @@ def polling() -> Generator[None]:
 
 
 class Nccl:
-    """A stand-in for `ProcessGroupNCCL`, whose operations run in its own stream, after the current stream's work.
+    """A stand-in for `ProcessGroupNCCL2`, whose operations run in its own stream, after the current stream's work.
 
     Attributes:
         ranks: the members' ranks in the job; empty for all ranks.
@@ -117,15 +117,22 @@ class Nccl:
 
     ranks: Sequence[int] = ()
     peer: int | None = None
+    comm_ptr = 0  # there is no communicator that NCCL could be asked about
 
     class Options:
         def __init__(self) -> None:
             self.config = SimpleNamespace()
 
-    def __init__(self, *_: object) -> None:
+    def __init__(self, *_: object, device_id: object = None) -> None:
         self._stream = Stream()
         self._receives = list[tuple[int, int]]()  # rank and bytes
         self._sent_bytes = 0
+
+    def set_timeout(self, timeout: object) -> None:
+        """Do nothing, as no operation fails."""
+
+    def get_error(self) -> SimpleNamespace:
+        return SimpleNamespace(name="SUCCESS")
 
     def launch(self, kind: Kind, name: str, num_bytes: int, senders: Sequence[int] = ()) -> Event:
         """Record an exchange, and return its work handle, whose `wait` orders the current stream after the exchange."""
@@ -134,10 +141,10 @@ class Nccl:
             TRACE.launch(kind, name, num_bytes, ranks=senders or self.ranks)
         return self._stream.record_event()
 
-    def _allgather_base(self, whole: torch.Tensor, part: torch.Tensor) -> Event:
+    def all_gather_single(self, whole: torch.Tensor, part: torch.Tensor) -> Event:
         return self.launch(Kind.COLLECTIVE, "allgather_base", whole.nbytes)
 
-    def _reduce_scatter_base(self, part: torch.Tensor, whole: torch.Tensor) -> Event:
+    def reduce_scatter_single(self, part: torch.Tensor, whole: torch.Tensor) -> Event:
         return self.launch(Kind.COLLECTIVE, "reduce_scatter_base", whole.nbytes)
 
     def _start_coalescing(self) -> None:
@@ -205,7 +212,7 @@ def install(per_node: int) -> None:
         memory_reserved=_returning(0),
         empty_cache=_returning(None),
     )
-    vars(dist).update(ProcessGroupNCCL=Nccl)  # torch for CPUs has none
+    vars(dist).update(ProcessGroupNCCL2=Nccl)  # torch for CPUs has none
     replace(torch.cuda, "set_device", _returning(None))
     replace(torch.Tensor, "record_stream", _returning(None))
     _treat_meta_as_gpu()

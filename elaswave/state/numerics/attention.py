@@ -52,7 +52,7 @@ UNUSABLE_ATTENTION = "{package} {problem}, so the run takes torch's slower deter
 
 def _all_installed_for(device: torch.device) -> list[str]:
     """Return the FlashAttentions that torch has for this GPU, and whose packages are installed; the best first."""
-    if device.type == "cpu" or torch.version.hip or not hasattr(registry, "restore_flash_attention_impl"):
+    if device.type == "cpu" or torch.version.hip:
         return []
     capability_of = getattr(torch.get_device_module(device), "get_device_capability", None)
     names = IMPLEMENTATIONS.get(capability_of(device)[0], ()) if capability_of else ()
@@ -67,10 +67,6 @@ def releases_for(device: torch.device) -> dict[str, str]:
     return {PACKAGES[name]: str(installed(PACKAGES[name])) for name in _all_installed_for(device)}
 
 
-def _active_name() -> str | None:
-    return registry.current_flash_attention_impl() if hasattr(registry, "current_flash_attention_impl") else None
-
-
 def choose(device: torch.device, stored: str | None, *, warns: bool) -> str:
     """Activate a run's implementation, and return its name; empty for torch's own kernel, or the script's.
 
@@ -78,7 +74,7 @@ def choose(device: torch.device, stored: str | None, *, warns: bool) -> str:
         stored: the name with which the run has begun; None for a new run.
         warns: whether this worker logs that it can't have that implementation.
     """
-    if _active_name() not in (None, OWN_NAME):  # the script has activated one itself
+    if registry.current_flash_attention_impl() not in (None, OWN_NAME):  # the script has activated one itself
         return ""
     deactivate()
     name = next(iter(_all_installed_for(device)), "") if stored is None else stored
@@ -103,7 +99,7 @@ def activate(name: str, device: torch.device) -> str:
 
 
 def deactivate() -> None:
-    if _active_name() == OWN_NAME:
+    if registry.current_flash_attention_impl() == OWN_NAME:
         registry.restore_flash_attention_impl()
 
 

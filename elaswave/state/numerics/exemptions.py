@@ -35,8 +35,8 @@ ON_ACCELERATORS = ON_ANY_DEVICE | {
     *(f"aten::{name}" for name in _FORWARDS),
     *(f"torchvision::_{name}_backward" for name in _OF_TORCHVISION),
 }
-"""The operations to exempt on accelerators: some supported release refuses them, with some arguments, before it has
-changed a tensor."""
+"""The operations to exempt on accelerators: torch refuses them, with some arguments, before it has changed
+a tensor."""
 REFUSALS = ("does not have a deterministic implementation", "deterministic backward")  # torch's, and flash-attn's
 
 
@@ -57,7 +57,7 @@ class Exemptions:
 
     def install(self) -> None:
         """Wrap the known operations. Call this again for the operations of packages that were imported since."""
-        if not (overrides.ARE_POSSIBLE and is_strictness_ours()):
+        if not is_strictness_ours():
             return
         operations_by_device = {"cpu": [*overrides.operations_with_kernel("cpu", ON_ANY_DEVICE.__contains__)]}
         if (accelerator := torch.accelerator.current_accelerator()) is not None:  # starts no driver

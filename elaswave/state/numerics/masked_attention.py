@@ -18,7 +18,6 @@ from typing import Any
 import torch
 from torch.nn.functional import pad
 
-from elaswave.state.numerics import overrides
 from elaswave.state.numerics.attention import CallVariant, passes_trial, trial_inputs
 from elaswave.state.numerics.overrides import Arguments, Kernel, Overrides, present_kernel
 
@@ -38,8 +37,8 @@ def install(device: torch.device) -> Overrides:
 
 
 def multiprocessors_of(device: torch.device) -> int:
-    """Return the number of a GPU's multiprocessors; 0 if its kernels aren't NVIDIA's, or can't be wrapped."""
-    is_supported = device.type == "cuda" and not torch.version.hip and overrides.ARE_POSSIBLE
+    """Return the number of a GPU's multiprocessors; 0 if its kernels aren't NVIDIA's."""
+    is_supported = device.type == "cuda" and not torch.version.hip
     return torch.cuda.get_device_properties(device).multi_processor_count if is_supported else 0
 
 

@@ -66,7 +66,7 @@ def on_stream(stream: torch.Stream | None, *tensors: torch.Tensor) -> Generator[
 
 def _norm_bits(gradients: list[torch.Tensor]) -> torch.Tensor:
     """Return the bits of each gradient's norm, to detect later changes; as floats, NaNs would never compare equal."""
-    return torch.stack([norm.double() for norm in torch._foreach_norm(gradients)]).view(torch.int64)
+    return torch.stack([norm.double() for norm in torch.foreach.norm(gradients)]).view(torch.int64)
 
 
 class OverlappedReduction:

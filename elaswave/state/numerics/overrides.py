@@ -23,7 +23,6 @@ KERNEL_OVERRIDES = Patch(
     switch="`training.numerics=fast`.",
 )
 
-ARE_POSSIBLE = hasattr(torch.library, "get_kernel")  # from torch 2.9 on
 FLASH_ATTN = "flash_attn"  # in the namespaces of that package's operations, also of its builds on the Hub
 DETERMINISTIC = "deterministic"  # the argument of their backward passes
 

@@ -344,7 +344,7 @@ class Sums(FixedPointScales):
         """
         means = [mean for bucket in reversed(self._buckets) for mean in results[bucket]]
         if divisor != weight:
-            torch._foreach_div_(means, divisor_on(self.device, weight))
+            torch.foreach.div_(means, divisor_on(self.device, weight))
         return means
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:

@@ -117,7 +117,7 @@ def any_kernels() -> Generator[None]:
 
 def has_idle_core(workers: int) -> bool:
     """Return whether this process may use more cores than so many workers occupy."""
-    return hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) > workers * torch.get_num_threads()
+    return len(os.sched_getaffinity(0)) > workers * torch.get_num_threads()
 
 
 # Denormals, numbers so close to zero that they lose digits, are slow on some processors. Flushing them changes bits.

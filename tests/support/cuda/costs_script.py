@@ -64,8 +64,8 @@ def blocks():
 
 def overlap():
     """Logs the freed bytes of an exchange that the allocator holds back until it has asked the device."""
-    backend = dist.ProcessGroupNCCL(dist.HashStore(), 0, 1, dist.ProcessGroupNCCL.Options())
-    backend._reduce_scatter_base(*torch.ones(2, 8, device="cuda")).wait()
+    backend = dist.ProcessGroupNCCL2(dist.HashStore(), 0, 1, dist.ProcessGroupNCCL2.Options())
+    backend.reduce_scatter_single(*torch.ones(2, 8, device="cuda")).wait()
 
     def shift(sends, receives):
         backend._start_coalescing()

@@ -7,7 +7,6 @@ import time
 from importlib import import_module
 from pathlib import Path
 
-import torch.distributed as dist
 from support.replaced import Deadline, await_members, await_spare
 
 if "MISHAPS" in os.environ:
@@ -45,19 +44,6 @@ def die_with_open_sockets(*_):
     inject(f"silent-{os.getpid()}")
     await_text(Path(os.environ["STAND_IN_FOLDER"], "log"), "queue-full")
     die()
-
-
-def use_nccl2():
-    """The backend that later releases of torch have under the old name."""
-
-    if dist.ProcessGroupNCCL is dist.ProcessGroupNCCL2:
-        return
-
-    def create(*arguments):
-        return dist.ProcessGroupNCCL2(*arguments)
-
-    create.Options = dist.ProcessGroupNCCL.Options
-    dist.ProcessGroupNCCL = create
 
 
 def follow(recipe_class):

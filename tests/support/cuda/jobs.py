@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support import warm
 from support.cuda.course import STEPS, WORKERS
-from support.cuda.machine import MISUSES, PACKAGES, Machine
+from support.cuda.machine import BUILT, HAS_CUDA, MISUSES, NEEDS_CUDA, Machine
 
 from elaswave.faults import checker
 from elaswave.faults.run_record import read_record
@@ -22,7 +22,7 @@ from elaswave.launch.launch_settings import COUNTS_WITH_NVML, GRACE_VARIABLE, fr
 
 TIMEOUT_S = 240
 KILL = '[[fault]]\nwhat = "kill"\nranks = [1]\nstep = {}\nphase = "forward"\n'
-MARKS = [pytest.mark.slow, pytest.mark.skipif(not PACKAGES.exists(), reason="`make cuda` runs these")]
+MARKS = [pytest.mark.slow, pytest.mark.skipif(not HAS_CUDA, reason=NEEDS_CUDA)]
 LATE_DRIVER = {"ELASWAVE_SETTINGS": "--elasticity.recheck=0"}  # or a loop's standby starts it before a GPU is lost
 TRANSFORMERS = ("transformers.trainer", "transformers.models.llama.modeling_llama", "peft")
 TRL = ("datasets", "trl.SFTTrainer")
@@ -35,7 +35,7 @@ def _environment(machine: Machine) -> dict[str, str]:
 
 @cache
 def _server(imports: Sequence[str], keeps_lock: bool, packages: Sequence[Path]) -> ForkServer:
-    machine = Machine(PACKAGES.parent / "imports", keeps_lock=keeps_lock, packages=packages)
+    machine = Machine(BUILT / "imports", keeps_lock=keeps_lock, packages=packages)
     script, environment = StartedScript([warm.TORCHRUN]), _environment(machine)
     if imports:
         parent = _server(TRANSFORMERS if imports == TRL else (), keeps_lock, packages)

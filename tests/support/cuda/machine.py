@@ -4,10 +4,11 @@
 and process groups are the real ones. Triton, cuDNN and fused attention don't run, and a missing wait between streams
 goes unnoticed: `support/accelerator/` finds those.
 
-To try any command after `make cuda`: `python tests/support/cuda/machine.py GPUS FOLDER COMMAND...`.
+To try any command: `python tests/support/cuda/machine.py GPUS FOLDER COMMAND...`.
 """
 
 import fcntl
+import importlib.util
 import os
 import subprocess
 import sys
@@ -17,9 +18,12 @@ from typing import NamedTuple
 
 HERE = Path(__file__).parent
 TESTS = HERE.parents[1]
-PACKAGES = Path(os.environ.get("CUDA_PACKAGES") or TESTS.parent / ".venv/cuda/site-packages")
+PACKAGES = Path(importlib.util.find_spec("torch").origin).parents[1]
+BUILT = TESTS.parent / "build/cuda"
 HEADERS = ("nvidia/cu13/include", "nvidia/nccl/include", "triton/backends/nvidia/include")  # only Triton has crt/
 MISUSES = ("compiled-kernel", "registered-twice", "sizes-differ", "used-after-free")
+HAS_CUDA = all((PACKAGES / folder).is_dir() for folder in HEADERS)
+NEEDS_CUDA = "the stand-in needs torch's build for CUDA 13 from PyPI, with Triton, and this environment has another one"
 
 
 class LogEntry(NamedTuple):
@@ -29,9 +33,12 @@ class LogEntry(NamedTuple):
 
 
 def compiled_driver() -> Path:
-    library = PACKAGES.parent / "lib/libcuda.so.1"
-    library.parent.mkdir(exist_ok=True)
-    changed_at = max(source.stat().st_mtime for source in HERE.glob("driver/*"))
+    if not HAS_CUDA:
+        sys.exit(NEEDS_CUDA)
+    library = BUILT / "lib/libcuda.so.1"
+    library.parent.mkdir(parents=True, exist_ok=True)
+    inputs = [*HERE.glob("driver/*"), *(PACKAGES / folder for folder in HEADERS)]
+    changed_at = max(path.stat().st_mtime for path in inputs)
     with library.with_name("lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # another process of pytest may be compiling it, within gcc's timeout
         if not library.exists() or library.stat().st_mtime < changed_at:
@@ -59,7 +66,7 @@ class Machine:
         return {
             "LD_PRELOAD": str(driver),
             "LD_LIBRARY_PATH": str(driver.parent),
-            "PYTHONPATH": os.pathsep.join(map(str, (PACKAGES, *self.packages, HERE / "site", TESTS))),
+            "PYTHONPATH": os.pathsep.join(map(str, (*self.packages, HERE / "site", TESTS))),
             "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(self.gpus))),
             "HF_HUB_OFFLINE": "1",
             "TORCH_COMPILE_DISABLE": "1",  # it would write kernels in Triton

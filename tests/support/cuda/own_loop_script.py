@@ -14,8 +14,6 @@ import elaswave as ew
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.launch.worker import arrival
 
-if "nccl2" in sys.argv:
-    course.use_nccl2()
 is_first_of_rank_1 = (os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == ("1", "0")
 is_late = arrival.is_late()
 previous = 0

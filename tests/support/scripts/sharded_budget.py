@@ -50,8 +50,8 @@ def of_device():
 
 for method in ("barrier", "all_gather", "reduce_bytes", "all_reduce", "broadcast"):
     count_calls(Group, method, "agreements")
-count_calls(Nccl, "_allgather_base", "gathers", lambda whole, part: whole.nbytes)
-count_calls(Nccl, "_reduce_scatter_base", "reductions", lambda part, whole: whole.nbytes)
+count_calls(Nccl, "all_gather_single", "gathers", lambda whole, part: whole.nbytes)
+count_calls(Nccl, "reduce_scatter_single", "reductions", lambda part, whole: whole.nbytes)
 count_calls(Nccl, "send", "sends", lambda tensors, *_: tensors[0].nbytes)
 for method in ("all_gather", "reduce_scatter", "shift"):
     leave_out(TorchGroup, method)

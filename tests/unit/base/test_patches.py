@@ -22,7 +22,7 @@ LOOKS_INSIDE = re.compile(
 SETTINGS = ("sys.argv", "sys.excepthook", "sys.last_value", "tempfile.tempdir", "os.environ", "torch.backends.")
 SETTINGS += ("torch.utils.deterministic.",)
 """What Python and torch offer to be set."""
-OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-internals", "gpu-gate", "nccl-backstop"}
+OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-internals", "gpu-gate"}
 PARTS = {
     "base/heap.py": "its callers declare what they do with it",
     "engines/pipeline/execution/trial_pass.py": "pipeline-internals",

@@ -17,12 +17,11 @@ def test_a_thread_that_waits_with_pythons_lock_is_freed(sign, monkeypatch):
     libc.sem_init(semaphore, 0, 0)
     monkeypatch.setattr(backstop, "POLL_MS", 1)
     monkeypatch.setattr(backstop, "_nccl_function", lambda _: libc.sem_post)
-    monkeypatch.setattr(backstop, "NCCL_BACKSTOP", SimpleNamespace(problem=str, check=str))
     link, peer = socket.socketpair()
     control, agent = socket.socketpair()
     with link, peer, control, agent:
         watcher = backstop.Backstop([link.fileno()], [control.fileno()])
-        watcher.arm(SimpleNamespace(_comm_ptr=lambda: ctypes.addressof(semaphore)))
+        watcher.arm(SimpleNamespace(comm_ptr=ctypes.addressof(semaphore)))
         peer.send(b"an ordinary message")
         if sign == "disarmed":
             watcher.disarm()

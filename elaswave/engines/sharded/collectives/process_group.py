@@ -142,12 +142,12 @@ class JobGroup(ElasticProcessGroup):
     def allgather_into_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         """Gather each input into its output, one after another. DTensor gathers through this method."""
         self.check("allgather_base")
-        return self.run(partial(_for_each, ElasticProcessGroup._allgather_base), (outputs, inputs, opts))
+        return self.run(partial(_for_each, ElasticProcessGroup.all_gather_single), (outputs, inputs, opts))
 
     # pyrefly: ignore [bad-override]
     def reduce_scatter_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         self.check("reduce_scatter_base")
-        return self.run(partial(_for_each, ElasticProcessGroup._reduce_scatter_base), (outputs, inputs, opts))
+        return self.run(partial(_for_each, ElasticProcessGroup.reduce_scatter_single), (outputs, inputs, opts))
 
     def send(self, tensors: Any, dstRank: int, tag: int = 0) -> dist.Work:
         return self._post("send", tensors, dstRank, tag)

@@ -9,7 +9,7 @@ char* space = nullptr; /* addresses of the device, their bytes, and pinned memor
 char* host_space = nullptr;
 volatile sig_atomic_t trespasses = 0, too_early = 0;
 int notes = -1; /* a file in memory: where in Python it happened */
-void (*dump)(int, void*) = nullptr;
+const char* (*dump)(int, void*) = nullptr;
 void* (*thread_state)() = nullptr;
 struct sigaction before;
 
@@ -47,7 +47,7 @@ void open_space() {
   int failed = mprotect(space + SPACE, SPACE + HOST_SPACE, PROT_READ | PROT_WRITE);
   TORCH_CHECK(!failed, "pretend: no room for device memory");
   notes = memfd_create("pretend", MFD_CLOEXEC);
-  dump = reinterpret_cast<decltype(dump)>(dlsym(RTLD_DEFAULT, "_Py_DumpTraceback"));
+  dump = reinterpret_cast<decltype(dump)>(dlsym(RTLD_DEFAULT, "PyUnstable_DumpTraceback"));
   thread_state = reinterpret_cast<decltype(thread_state)>(dlsym(RTLD_DEFAULT, "PyGILState_GetThisThreadState"));
   watch();
 }

@@ -28,7 +28,7 @@ void stand_in_log(const char *event, int number) {
     close(log);
 
     void *(*this_thread)(void) = dlsym(RTLD_DEFAULT, "PyGILState_GetThisThreadState");
-    void (*dump_stack)(int, void *) = dlsym(RTLD_DEFAULT, "_Py_DumpTraceback");
+    const char *(*dump_stack)(int, void *) = dlsym(RTLD_DEFAULT, "PyUnstable_DumpTraceback");
     if (!dump_stack || !this_thread()) return;
     PATH_IN_FOLDER(stacks_path, "stacks-%d", getpid());
     int stacks = open_file(stacks_path, O_WRONLY | O_CREAT | O_APPEND);

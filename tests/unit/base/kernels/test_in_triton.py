@@ -96,7 +96,6 @@ assert result_where(itertools.count()) != result_where(itertools.count(step=-1))
 pin_threads(1)
 assert result_where(itertools.count()) == result_where(itertools.count(step=-1))
 """
-BESIDE = Path(sys.prefix, "triton")  # where `make` puts it: torch and other packages would use it if they found it
 
 
 @pytest.mark.parametrize(
@@ -104,10 +103,9 @@ BESIDE = Path(sys.prefix, "triton")  # where `make` puts it: torch and other pac
 )
 def test_kernels(code: str, interpreted: str, tmp_path: Path):
     """The interpreter runs them here; the compiler makes machine code for GPUs without having one."""
-    if not BESIDE.is_dir() and importlib.util.find_spec("triton") is None:
-        pytest.skip("Triton is not installed; `make test-jobs` does that")
-    paths = ":".join(filter(None, (os.environ.get("PYTHONPATH"), str(BESIDE))))
-    environment = {**os.environ, "PYTHONPATH": paths, "TRITON_INTERPRET": interpreted}
+    if importlib.util.find_spec("triton") is None:
+        pytest.skip("Triton comes with torch's build for CUDA, and this is another one")
+    environment = {**os.environ, "TRITON_INTERPRET": interpreted}
     (tmp_path / "kernels.py").write_text(code)  # Triton reads the source of a kernel
     subprocess.run([sys.executable, tmp_path / "kernels.py"], env=environment, check=True, timeout=240)
 
