@@ -9,7 +9,6 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from support.matrix.jobs import JOBS, KILL
 
 ROOT = Path(__file__).parents[2]
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
@@ -28,6 +27,13 @@ import sys
 sys.meta_path[:] = [finder for finder in sys.meta_path if "editable" not in getattr(finder, "__module__", "")]
 """
 """An editable install would supply the deleted folders from the checkout."""
+KILL = '[[fault]]\nwhat = "kill"\nranks = [0]\nstep = 3\nphase = "forward"\n'
+LAYERS = [ROOT / "configs/train/gpt_tiny.toml", "--training.steps=6", "--parallelism.stages=2"]
+JOBS = {
+    "layers": ["launch", "--workers=4", "--spares=0", *LAYERS],
+    "loop": ["run", "--workers=2", "--spares=1", ROOT / "tests/support/scripts/package_loop_script.py"],
+    "sharded": ["run", "--workers=3", "--spares=1", ROOT / "tests/support/scripts/package_sharded_script.py"],
+}
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +109,7 @@ def product_alone(wheel, tmp_path_factory) -> Path:
     return site
 
 
-@pytest.mark.parametrize("engine", ["layers", "loop", "sharded"])
+@pytest.mark.parametrize("engine", JOBS)
 def test_each_engine_survives_a_kill_without_the_add_on_and_the_lab(engine, product_alone, tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ELASWAVE_")}
     environment |= {"PYTHONPATH": f"{product_alone}{os.pathsep}{ROOT / 'tests'}", "COMPLETE_AT": "4"}
@@ -112,9 +118,9 @@ def test_each_engine_survives_a_kill_without_the_add_on_and_the_lab(engine, prod
         return subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=250)
 
     assert "No module named" in run(sys.executable, "-c", "import elaswave.integrations").stderr
-    job, command = JOBS[engine], product_alone / "bin/elaswave"
-    (tmp_path / "kill.toml").write_text(KILL.format(3))
-    done = run(command, *job.words(f"--spares={int(job.awaits_replacement)}", "--faults=kill.toml"))
+    (verb, *words), command = JOBS[engine], product_alone / "bin/elaswave"
+    (tmp_path / "kill.toml").write_text(KILL)
+    done = run(command, verb, "--faults=kill.toml", *words)
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(run(command, "report", "--json", "latest").stdout)
     assert report["ok"]

@@ -6,10 +6,10 @@ import shutil
 import sys
 import time
 
-from support.matrix.arguments import read_arguments
-from support.matrix.environments import SetupError
-from support.matrix.jobs import JobFailure
+from toolkits.arguments import read_arguments
 from toolkits.catalog import TOOLKITS
+from toolkits.environments import SetupError
+from toolkits.jobs import JobFailure
 
 
 def main() -> int:

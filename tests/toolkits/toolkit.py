@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch
-from support.matrix.environments import Environment, install
-from support.matrix.jobs import KILL, JobFailure, call_command, same_digests
+from toolkits.environments import install
+from toolkits.jobs import KILL, JobFailure, call_command, same_digests
 
 from elaswave.faults.run_record import read_record
 from elaswave.run.events import Kind
@@ -40,8 +40,7 @@ class Toolkit:
 
     def install(self, parent: Path) -> Path:
         """Make an environment in which the toolkit's own pins decide the releases."""
-        pins = f"{self.package}=={self.release}", *self.from_pip
-        return install(Environment(name=self.package, python="3.15", extras=(), pins=pins), parent)
+        return install(parent, self.package, [f"{self.package}=={self.release}", *self.from_pip])
 
     def check(self, environment: Path, folder: Path) -> None:
         """Train with and without a kill of the main worker, and compare the steps and the saved weights."""

@@ -8,17 +8,16 @@ from pathlib import Path
 import pytest
 import torch
 from packaging.specifiers import SpecifierSet
-from support.matrix.environments import ENVIRONMENTS, ROOT
-from support.matrix.jobs import JOBS
 from toolkits.catalog import TOOLKITS
 from torch.distributed.fsdp import fully_shard
 
 import elaswave as ew
-from elaswave.base.releases import PYTHON, TORCH, all_tested, release_of
+from elaswave.base.releases import PYTHON, TORCH, all_tested
 from elaswave.cli import preflight
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
 
+ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 SHARDED = str(ROOT / "examples/sharded.py")
 
@@ -47,16 +46,6 @@ def test_no_install_command_asks_an_index_for_elaswave_or_names_an_unknown_extra
             for quote, extras in re.findall(r"pip install (?:-\S+ )*(\S?)\.\[([\w,]+)\]", text):
                 assert quote, f"{path}: zsh takes brackets for a pattern"
                 assert {*extras.split(",")} <= PROJECT["optional-dependencies"].keys(), path
-
-
-def test_the_matrix_has_every_python_and_the_manual_every_job():
-    pythons = sorted(release_of(environment.python) for environment in ENVIRONMENTS)
-    assert pythons == [(3, minor) for minor in range(PYTHON.oldest[1], PYTHON.newest[1] + 1)]
-    manual = (ROOT / "docs/compatibility.md").read_text()
-    section = manual.partition("\n## What has run\n")[2].partition("\n## ")[0]
-    assert [job for job in JOBS if f"`{job}`" not in section] == []
-    refused = [(environment.name, job) for environment in ENVIRONMENTS for job in environment.refuses]
-    assert re.findall(r"`(\w+)`\s+refuses\s+`(\w+)`", section) == refused
 
 
 def test_the_manual_lists_exactly_the_toolkits_and_releases_that_are_run():

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_in
 
 import elaswave as ew
 
-NOISE = torch.Generator()  # from Python 3.14 on, a loader's process imports this file anew
+NOISE = torch.Generator()  # a loader's process imports this file anew
 
 
 class Points(Dataset):

@@ -1,4 +1,4 @@
-"""The command line of the targets that make environments of their own."""
+"""The command line of `make toolkits`."""
 
 import argparse
 from collections.abc import Collection
