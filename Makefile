@@ -86,7 +86,7 @@ bench: .venv/.stamp-bench  ## measure the main figures of docs/benchmarks.md
 	@$(BIN)/elaswave bench continual --parts "two domains" "permuted digits" "split digits" "split digits, by domain" \
 		text "two teachers" "binary weights" generator language
 
-torchft: $(RIVALS)/torchft/ready  ## install that rival of the benches, with a Python and a torch of its own
+torchft: .venv/.stamp-bench $(RIVALS)/torchft/ready  ## install that rival of the benches, with a Python and a torch of its own
 
 gpu: .venv/.stamp-gpu  ## check on this machine's GPU what only a GPU can tell, in ten minutes; writes gpu.json
 	@$(BIN)/elaswave bench accelerator --out gpu.json
@@ -151,7 +151,7 @@ clean:  ## remove the environment and all caches; runs are kept
 	@touch $@ .venv/.stamp-run
 
 .venv/.stamp-bench: pyproject.toml $(wildcard elaswave/base/kernels/*.[ch]) .venv/.stamp-torch
-	@echo "==> installing elaswave and the rivals of its benches"
+	@echo "==> installing elaswave and what its benches need"
 	@$(PIP) --no-compile $(PINS) -e '.[bench]'
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run

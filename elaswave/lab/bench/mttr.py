@@ -3,6 +3,7 @@
 All train the same and meet the same fault in the middle of a step, in turns. The rivals are set up to do well:
 
 - torchft is the nightly build, as the stable 0.2.0 loses the whole job in some kills.
+- torchft runs in an environment of its own, on a trace of the model. Its batches are read in advance.
 - restarts save a checkpoint every step by default. That counts as part of their healthy step, not as time lost.
 - the universal checkpoint is converted as soon as the job has ended; a person would take longer.
 - torchrun looks at its workers twice as often as its default.
@@ -84,8 +85,10 @@ from elaswave.lab.bench.parts.mttr_contenders import (
     RESTART,
     SHARDED,
     STAGES,
+    TORCHFT,
     TORCHFT_TUNED,
     TRAINER,
+    TorchftJob,
 )
 from elaswave.lab.bench.workloads import sizes
 from elaswave.reports.charts import SEGMENTS
@@ -321,6 +324,8 @@ def run(arguments: argparse.Namespace) -> Result:
     Raises BenchError if no contender has recovered at all.
     """
     _check_installed(arguments.contenders)
+    for note in arguments.left_out:
+        PROGRESS.report(note)
     config = arguments.workload
     folder = Path(arguments.folder or f"runs/{run_folder.utc_stamp(SYSTEM.wall())}-mttr")
     rows: list[Row] = []
@@ -357,6 +362,7 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
             "failed": {name: sum(row.contender == name for row in failed) for name in arguments.contenders},
         },
         notes=[
+            *arguments.left_out,
             *(f"{name}: {CONTENDERS[name].description}" for name in arguments.contenders),
             CPU_SHORTCUTS,
             f"line by line, with the raw events: {folder}/mttr.md and {folder}/mttr.html",
@@ -523,7 +529,7 @@ def workload_config(path: str | None, workers: int = 4) -> Config:
 
 
 def prepare_arguments(arguments: argparse.Namespace) -> None:
-    """Check the arguments, and add the default `contenders` and the `workload_config`. Raises ConfigError."""
+    """Check the arguments, and add the `contenders`, what is `left_out`, and the `workload`. Raises ConfigError."""
     least = min(arguments.workers)
     if least < 2:
         raise ConfigError("--workers", least, "give at least 2: one is killed")
@@ -540,7 +546,12 @@ def prepare_arguments(arguments: argparse.Namespace) -> None:
             raise ConfigError("--growth", size, f"use some of {', '.join(map(str, GRIDS))}")
     if arguments.folder and Path(arguments.folder).exists():
         raise ConfigError("--folder", arguments.folder, "exists; name a new one, so that events do not mix")
-    arguments.contenders = list(arguments.contenders or (BY_SIZE if arguments.sizes else USUAL))
+    wanted = arguments.contenders or (BY_SIZE if arguments.sizes else USUAL)
+    missing = () if TorchftJob.is_installed() else (TORCHFT, TORCHFT_TUNED)
+    arguments.contenders = [name for name in wanted if name not in missing]
+    arguments.left_out = [TorchftJob.LEFT_OUT] if len(arguments.contenders) < len(wanted) else []
+    if not arguments.contenders:
+        raise ConfigError("--contenders", wanted[0], TorchftJob.LEFT_OUT)
     arguments.workload = workload_config(arguments.config, max(arguments.workers))
     for workers in arguments.workers if DEEPSPEED_PIPELINE in arguments.contenders else ():
         micro_batches = workers * arguments.batches if arguments.sizes else arguments.workload.micro_batches

@@ -5,7 +5,6 @@ are. With `--jobs`, whole jobs are timed instead.
 """
 
 import argparse
-import importlib.util
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
@@ -157,8 +156,8 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
             capacities = jobs.capacities(grid.ranks)
             rates: dict[tuple[str, str], float] = {}  # by contender and phase
             for contender in (OURS, *rivals):
-                if contender == jobs.TORCHFT and importlib.util.find_spec("torchft") is None:
-                    result.notes.append("left out: torchft, which is not installed: pip install '.[bench]'")
+                if contender == jobs.TORCHFT and not mttr_contenders.TorchftJob.is_installed():
+                    result.notes.append(mttr_contenders.TorchftJob.LEFT_OUT)
                     continue
                 for phase, rate in jobs.measure(contender, grid, schedule, starter):
                     rates[contender, phase] = rate

@@ -1,36 +1,51 @@
 """What the processes of the compared jobs run: `python -m elaswave.lab.bench.train WORD ARGUMENTS...`.
 
-This module imports little, as `tied` is part of the time that a job takes to start.
+Most imports are lazy, as `tied` is part of the time that a job takes to start.
 """
 
 import json
 import os
 import runpy
 import shutil
-import signal
-import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
-from unittest.mock import patch
-from urllib.parse import urlsplit
+from typing import Any
+lazy from unittest.mock import patch
+
+lazy import torch
+lazy import torch.distributed as dist
+lazy from torch.distributed import checkpoint
+lazy from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
+lazy from torch.nn.parallel import DistributedDataParallel
+lazy from torch.utils.data import DataLoader, TensorDataset
+lazy from transformers import AutoModelForCausalLM, TrainingArguments
 
 from elaswave.base.files import write_file
 from elaswave.launch import bootstrap
-
-if TYPE_CHECKING:
-    from elaswave.config import Config
+lazy import elaswave as ew
+lazy from elaswave.config import Config, from_mapping
+lazy from elaswave.core.joining import wait_for_local_rank
+lazy from elaswave.engines.sharded.recovery.single_worker_recheck import SingleWorkerRecheck
+lazy from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
+lazy from elaswave.integrations.deepspeed import elastic
+lazy from elaswave.integrations.transformers import Trainer
+lazy from elaswave.lab.bench.fault_injection.deviation_pretrained import REPOSITORY, english_batches
+lazy from elaswave.lab.bench.workloads import handover
+lazy from elaswave.lab.bench.workloads.fine_tuning import FineTuning
+lazy from elaswave.lab.bench.workloads.pipelines import DeepSpeedPipeline
+lazy from elaswave.lab.bench.workloads.trainers import deepspeed_engine, deepspeed_settings, import_deepspeed
+lazy from elaswave.lab.bench.workloads.workload import Workload
+lazy from elaswave.reports.history import config_toml
+lazy from elaswave.run.event_files import JsonlSink
 
 FOR_DEEPSPEED = {"DS_ACCELERATOR": "cpu"}  # looked at when DeepSpeed is imported
 OPTIONS_VARIABLE = "ELASWAVE_BENCH_TOLD"  # environment variable by which workers learn what to do, as JSON
 CHECKPOINTS = "checkpoints"  # folder of checkpoints that several workers write, in that of the logs
-MANAGER_TIMEOUT_S = 30
-LOOPBACK = "127.0.0.1"
+PYTHON_VARIABLE = "ELASWAVE_BENCH_PYTHON"  # the Python of a rival's environment, for `tied`
 
 
 def program(name: str, config: Config, folder: Path, **worker_options: Any) -> tuple[tuple[str, ...], dict[str, str]]:
@@ -43,8 +58,6 @@ def program(name: str, config: Config, folder: Path, **worker_options: Any) -> t
     if name != "layers":
         options = {"config": config.model_dump(mode="json"), "folder": str(folder), **worker_options}
         return (__name__, name), {OPTIONS_VARIABLE: json.dumps(options)}
-    from elaswave.reports.history import config_toml
-
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "layers.toml"
     path.write_text(config_toml(config.model_dump(mode="json")))
@@ -54,18 +67,13 @@ def program(name: str, config: Config, folder: Path, **worker_options: Any) -> t
 class Worker:
     """One worker of a compared job, with its share of every step. It logs steps as ElasWave's jobs do.
 
-    `options`: the `config`, the `folder` of logs, `rank` and `world` if these are not torchrun's, `timeout_ms` of
-    the process group, `every_steps` between checkpoints, a `pretrained` model in place of the config's,
-    `builds_model` as for a `Workload`, and what only one of the programs looks at.
+    `options`: the `config`, the `folder` of logs, `timeout_ms` of the process group, `every_steps` between checkpoints,
+    a `pretrained` model in place of the config's, `builds_model` as for a `Workload`, and what only one of the programs
+    looks at.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         """Build the workload, find this worker's rank and micro-batches, and open its file of events."""
-        from elaswave.config import from_mapping
-        from elaswave.lab.bench.workloads.fine_tuning import FineTuning
-        from elaswave.lab.bench.workloads.workload import Workload
-        from elaswave.run.event_files import JsonlSink
-
         self.options = options
         config = from_mapping(options["config"])
         if "pretrained" in options:
@@ -73,9 +81,8 @@ class Worker:
         else:
             self.workload = Workload(config, builds_model=options.get("builds_model", True))
         self.folder = Path(options["folder"])
-        self.rank = int(options.get("rank", os.environ.get("RANK", "0")))
-        world = int(options.get("world", os.environ.get("WORLD_SIZE", "1")))
-        self.micro_batches = self.workload.share(self.rank % world, world)  # one that joins gets as many as the others
+        self.rank = int(os.environ.get("RANK", "0"))
+        self.micro_batches = self.workload.share(self.rank, int(os.environ.get("WORLD_SIZE", "1")))
         self.timeout = timedelta(milliseconds=options.get("timeout_ms", 0))
         self.every_steps = options.get("every_steps", 1)
         self._sink = JsonlSink(self.folder, node_id=f"slot-{self.rank}")
@@ -105,8 +112,6 @@ class Worker:
 
 def deepspeed(worker: Worker) -> None:
     """Train with DeepSpeed under torchrun: ZeRO stage 1 over gloo, and its own checkpoints every `every_steps`."""
-    from elaswave.lab.bench.workloads.trainers import deepspeed_engine, import_deepspeed
-
     import_deepspeed().init_distributed(dist_backend="gloo", timeout=worker.timeout, verbose=False)
     engine = deepspeed_engine(
         worker.workload, len(worker.micro_batches), universal=worker.options.get("universal", False)
@@ -119,9 +124,6 @@ def deepspeed(worker: Worker) -> None:
 
 def deepspeed_pipeline(worker: Worker) -> None:
     """Train with DeepSpeed's own pipeline engine under torchrun, with its own checkpoints every `every_steps`."""
-    from elaswave.lab.bench.workloads.pipelines import DeepSpeedPipeline
-    from elaswave.lab.bench.workloads.trainers import import_deepspeed
-
     import_deepspeed().init_distributed(dist_backend="gloo", timeout=worker.timeout, verbose=False)
     pipeline = DeepSpeedPipeline(worker.workload)
     for step in _deepspeed_steps(worker, pipeline.engine):
@@ -146,9 +148,6 @@ def _deepspeed_steps(worker: Worker, engine: Any) -> Iterator[int]:
 
 def engine(worker: Worker) -> None:
     """Train with a stock DeepSpeed engine inside an ElasWave job."""
-    from elaswave.integrations.deepspeed import elastic
-    from elaswave.lab.bench.workloads.trainers import deepspeed_settings, import_deepspeed
-
     workload = worker.workload
     config = worker.workload.config
 
@@ -169,11 +168,6 @@ def engine(worker: Worker) -> None:
 
 def loop(worker: Worker, *, sharded: bool = False) -> None:
     """Train with a custom loop in an ElasWave job. With `sharded`, FSDP2 shards the model."""
-    import torch
-    from torch.utils.data import DataLoader, TensorDataset
-
-    import elaswave as ew
-
     workload = worker.workload
     config = worker.workload.config
     numbers = DataLoader(TensorDataset(torch.arange(config.micro_batches)))  # of the micro-batches of a step
@@ -191,27 +185,18 @@ def loop(worker: Worker, *, sharded: bool = False) -> None:
 
 def sharded_as_on_gpus(worker: Worker) -> None:
     """Train a sharded model without the shortcuts in a recovery that only CPUs have."""
-    from elaswave.core.joining import wait_for_local_rank
-    from elaswave.engines.sharded.recovery.single_worker_recheck import SingleWorkerRecheck
-    from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
-
-    wait_for_local_rank()  # a standby has no GPU until then, and so can't shard its model
     with (
         patch.object(StandbySwap, "suits_job", False),
         patch.object(SingleWorkerRecheck, "_is_possible", lambda _: False),
     ):
+        wait_for_local_rank()  # a standby has no GPU until then, and so can't shard its model
         loop(worker, sharded=True)
 
 
 def trainer(worker: Worker) -> None:
     """Fine-tune all weights of a pretrained model with the Trainer of transformers, in an ElasWave job."""
-    from transformers import AutoModelForCausalLM, TrainingArguments
-
-    import elaswave as ew
-    from elaswave.integrations.transformers import Trainer
-    from elaswave.lab.bench.fault_injection.deviation_pretrained import REPOSITORY, english_batches
-
     config = worker.workload.config
+    _ = AutoModelForCausalLM, Trainer, english_batches  # a standby imports these before it waits, as a script would
     with ew.join(config) as job:
         model = AutoModelForCausalLM.from_pretrained(REPOSITORY)
         data = [{"input_ids": ids, "labels": ids} for batch in english_batches() for ids in batch]
@@ -225,10 +210,6 @@ def restart(worker: Worker) -> None:
 
     A checkpoint is saved every `every_steps` steps, from which all workers resume after a failure.
     """
-    import torch
-    import torch.distributed as dist
-    from torch.nn.parallel import DistributedDataParallel
-
     dist.init_process_group("gloo", timeout=worker.timeout)
     model = DistributedDataParallel(worker.workload.model)
     optimizer = worker.workload.optimizer(model)
@@ -252,10 +233,6 @@ def fsdp(worker: Worker) -> None:
 
     A distributed checkpoint is saved every `every_steps` steps, from which all workers resume after a failure.
     """
-    import torch.distributed as dist
-    from torch.distributed import checkpoint
-    from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
-
     dist.init_process_group("gloo", timeout=worker.timeout)
     model = worker.workload.shard()
     optimizer = worker.workload.optimizer(model, fused=True)
@@ -277,91 +254,23 @@ def fsdp(worker: Worker) -> None:
     worker.train(model, optimizer, last_step, save)
 
 
-def torchft(worker: Worker) -> None:
-    """Train as a torchft replica group of one worker, as `train_ddp.py` in https://github.com/meta-pytorch/torchft.
-
-    Unlike there, gradients of several micro-batches are reduced once per step, as in the other contenders.
-    """
-    from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
-
-    parts: dict[str, Any] = {}
-
-    def load(values: Mapping[str, Any]) -> None:
-        for name, part in parts.items():
-            part.load_state_dict(values[name])
-
-    manager = Manager(
-        pg=_on_loopback(ProcessGroupGloo(timeout=worker.timeout)),
-        min_replica_size=1,
-        load_state_dict=load,
-        state_dict=lambda: {name: part.state_dict() for name, part in parts.items()},
-        replica_id=f"replica_{worker.rank}",
-        timeout=timedelta(seconds=MANAGER_TIMEOUT_S),
-        heartbeat_interval=timedelta(milliseconds=worker.options["heartbeat_ms"]),
-        hostname=LOOPBACK,
-    )
-    model = DistributedDataParallel(manager, worker.workload.model)
-    optimizer = Optimizer(manager, worker.workload.optimizer(model))
-    parts |= {"model": model, "optimizer": optimizer}
-    while (before := manager.current_step()) < worker.workload.config.training.steps:
-        begun = time.time()
-        optimizer.zero_grad()
-        worker.workload.backward(model, before + 1, worker.micro_batches)
-        optimizer.step()
-        if manager.current_step() > before and manager.is_participating():
-            worker.log(manager.current_step(), begun)
-
-
-def _on_loopback(group: Any) -> Any:
-    """Make the store of torchft's process group listen on loopback only, and so the servers of later managers.
-
-    None of them asks for a password, or has an option for its address. These names are those of the release that the
-    extra `bench` pins, and `patch` raises an error if another one lacks them. Returns the group.
-    """
-    from http.server import ThreadingHTTPServer
-
-    from torch.distributed import TCPStore
-    from torchft.coordination import ManagerServer
-
-    listener = socket.create_server((LOOPBACK, 0))
-    store = TCPStore(
-        *listener.getsockname(), is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
-    )
-    patch.object(group, "_rendezvous_store", store).start()
-    stand_ins = {
-        "manager.ManagerServer": lambda **options: ManagerServer(**options | {"bind": f"{LOOPBACK}:0"}),
-        "checkpointing.http_transport._IPv6HTTPServer": lambda _, handler: ThreadingHTTPServer((LOOPBACK, 0), handler),
-        # Both tell others to find them by the host's name.
-        "checkpointing.http_transport.socket": SimpleNamespace(gethostname=lambda: LOOPBACK),
-        "process_group.socket": SimpleNamespace(gethostname=lambda: LOOPBACK),
-    }
-    for name, stand_in in stand_ins.items():
-        patch(f"torchft.{name}", stand_in).start()
-    return group
-
-
-def lighthouse() -> None:
-    """Run torchft's coordinator, the lighthouse, until killed, and write its address atomically to a file.
-
-    The command line has that file's path, and the lighthouse's settings as JSON.
-    """
-    from torchft.coordination import LighthouseServer
-
-    path, settings = sys.argv[2:]
-    server = LighthouseServer(bind=f"{LOOPBACK}:0", min_replicas=1, **json.loads(settings))
-    # The address that the server tells has the host's name, at which it doesn't listen.
-    write_file(Path(path), f"http://{LOOPBACK}:{urlsplit(server.address()).port}")
-    signal.pause()
+def hand_over(worker: Worker) -> None:
+    """Write the workload to the folder, for a rival in an environment of its own."""
+    handover.hand_over(worker.workload, worker.folder)
 
 
 def tied() -> None:
     """Run `MODULE ARGUMENTS...` so that it ends with the process that started it, and its own children with it.
 
     The children call `bootstrap.die_with_parent`, which learns here who their parent is, so that none is left behind.
+    With `PYTHON_VARIABLE`, that Python takes over this process, and finds only its own packages.
     """
     bootstrap.die_with_parent()
     os.environ[bootstrap.PARENT_PID] = str(os.getpid())
     sys.argv = sys.argv[2:]
+    if python := os.environ.pop(PYTHON_VARIABLE, ""):
+        os.environ.pop("PYTHONPATH", None)
+        os.execv(python, [python, "-m", *sys.argv])
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
@@ -370,23 +279,22 @@ WORKERS: Mapping[str, Callable[[Worker], None]] = {
     "deepspeed-pipeline": deepspeed_pipeline,
     "engine": engine,
     "fsdp": fsdp,
+    "hand-over": hand_over,
     "loop": loop,
     "restart": restart,
     "sharded": partial(loop, sharded=True),
     "sharded-as-on-gpus": sharded_as_on_gpus,
-    "torchft": torchft,
     "trainer": trainer,
 }
 
 
 def main() -> None:
-    """Run the program that the first argument names: a worker's training loop, or a helper process."""
-    name = sys.argv[1]
-    if name in WORKERS:
-        bootstrap.die_with_parent()
-        WORKERS[name](Worker(json.loads(os.environ[OPTIONS_VARIABLE])))
+    """Run the program that the first argument names: one of the `WORKERS`, or `tied`."""
+    if sys.argv[1] == "tied":
+        tied()
     else:
-        {"lighthouse": lighthouse, "tied": tied}[name]()
+        bootstrap.die_with_parent()
+        WORKERS[sys.argv[1]](Worker(json.loads(os.environ[OPTIONS_VARIABLE])))
 
 
 if __name__ == "__main__":

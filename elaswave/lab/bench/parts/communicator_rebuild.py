@@ -26,7 +26,6 @@ from elaswave.config import Transport
 from elaswave.errors import BenchError
 from elaswave.lab.bench.harness.forked import ON_LOOPBACK, ForkedRank, run_ranks
 from elaswave.lab.bench.harness.result import Measured, Result, Spread, Target, at_least, below, paired_ratios, spread
-from elaswave.lab.bench.train import LOOPBACK
 
 GRIDS = {4: (4, 1), 8: (4, 2), 16: (4, 4), 32: (8, 4)}
 """Ranks -> (data-parallel size, pipeline stages); rank = pipeline * stages + stage."""
@@ -42,6 +41,7 @@ LAZY = "TORCH_GLOO_LAZY_INIT"
 ELEMENTS = 1024
 TIMEOUT_S = 60.0
 QUIET_S = 0.05
+LOOPBACK = "127.0.0.1"
 
 Groups = Mapping[str, Sequence[int]]  # name -> ranks of the job, in order
 AllReduce = Callable[[str, torch.Tensor], object]  # in a group of this rank, by name

@@ -1,6 +1,8 @@
 """The contenders in the comparison of recoveries: what each does when a worker fails, and with which settings."""
 
 import json
+import shutil
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -20,6 +22,7 @@ from elaswave.run.event_fields import FaultInjected
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
+from elaswave.run.run_folder import EVENTS_FOLDER
 
 
 class ElasWaveJob(LoggedJob):
@@ -244,6 +247,16 @@ class TorchftJob(LoggedJob):
     JOIN_TIMEOUT_MS = 10_000
     """The lighthouse's join timeout, as in torchft's README; the default of 60 s would only make faults worse."""
     WAIT_MS_PER_MILLION = 20  # parameters
+    SCRIPT = Path(__file__).with_name("torchft_script.py")
+    ENVIRONMENT = Path(sys.prefix, "rivals/torchft")
+    LEFT_OUT = (
+        f"left out: torchft, which needs an environment of its own, in {ENVIRONMENT}; in a clone, `make torchft` "
+        "installs it for .venv/bin/elaswave"
+    )
+
+    @classmethod
+    def is_installed(cls) -> bool:
+        return (cls.ENVIRONMENT / "ready").exists()  # the Makefile writes that last
 
     def __init__(self, config: Config, workers: int, *, timeout_ms: int, heartbeat_ms: int, tick_ms: int) -> None:
         """Describe a job with torchft's timing.
@@ -251,29 +264,44 @@ class TorchftJob(LoggedJob):
         A replica counts as dead after `timeout_ms`, and sends a heartbeat every `heartbeat_ms`. The lighthouse checks
         for a quorum every `tick_ms`.
         """
-        super().__init__(config, workers, "torchft")
+        super().__init__(config, workers, "hand-over")
         group_ms = max(timeout_ms, self.WAIT_MS_PER_MILLION * sizes.parameters(config) / 1e6)
-        self._worker_options = {"timeout_ms": group_ms, "heartbeat_ms": heartbeat_ms, "world": workers}
+        self._worker_options = {"timeout_ms": group_ms, "heartbeat_ms": heartbeat_ms}
+        self._worker_options |= {"threads": config.training.threads, "steps": config.training.steps}
         self._groups = workers
         self._lighthouse = {"quorum_tick_ms": tick_ms, "heartbeat_timeout_ms": timeout_ms}
         self._lighthouse["join_timeout_ms"] = self.JOIN_TIMEOUT_MS
 
     def start(self, processes: Processes, fault_kind: FaultKind) -> None:
-        """Start torchft's lighthouse, wait for its address, and start a replica group for each worker."""
-        self._read_events_from(processes.folder)
-        address = processes.folder / "lighthouse"
+        """Hand the workload over, start torchft's lighthouse, and then a replica group for each worker."""
+        folder = processes.folder
+        self._read_events_from(folder)
+        (folder / EVENTS_FOLDER).mkdir()
+        shutil.copy(self.SCRIPT, folder)
+        words, variables = train.program(self._program, self._config, folder)
+        jobs.run_python("tracing the model for torchft", ["-m", *words], jobs.START_TIMEOUT_S, folder, **variables)
+        address = folder / "lighthouse"
         args = ["lighthouse", str(address), json.dumps(self._lighthouse)]
-        processes.start("lighthouse.process", train.__name__, args, {})
+        processes.start("lighthouse.process", self.SCRIPT.stem, args, self._in_environment)
         processes.wait(lambda: address if address.exists() else None, jobs.START_TIMEOUT_S, "torchft's lighthouse")
         for slot in range(self._workers):
             self._start_group(processes, slot)
 
+    @property
+    def _in_environment(self) -> dict[str, str]:
+        return {train.PYTHON_VARIABLE: str(self.ENVIRONMENT / "bin/python")}
+
     def _start_group(self, processes: Processes, slot: int) -> None:
         """Start the torchrun of one torchft replica group, which has a single worker."""
-        self._worker_options["rank"] = slot
-        variables = {"TORCHFT_LIGHTHOUSE": (processes.folder / "lighthouse").read_text()}
+        folder = processes.folder
+        share = range(slot % self._workers, self._config.micro_batches, self._workers)  # one that joins gets as many
+        events = folder / EVENTS_FOLDER / f"node-slot-{slot}.jsonl"
+        options = self._worker_options | {"rank": slot, "micro_batches": [*share], "events": str(events)}
         port = f"--master-port={free_port()}"  # of the store by which torchft's manager is found
-        self._launch(processes, f"replica-{slot}", 1, ["--nnodes=1", port], variables)
+        words = self.SCRIPT.stem, "replica", str(folder), json.dumps(options)
+        arguments = jobs.torchrun_arguments(1, *words, node_options=["--nnodes=1", port])
+        variables = {"TORCHFT_LIGHTHOUSE": (folder / "lighthouse").read_text(), **self._in_environment}
+        processes.start(f"replica-{slot}", "torch.distributed.run", arguments, variables)
 
     def _end_nodes(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> float:
         """SIGKILL the torchruns of the slots in `pids`, and return the wall seconds just before.
@@ -419,13 +447,11 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         description="the other replicas continue without the failed one, which torchrun starts again; default "
         "settings: a replica counts as dead after 5 s",
         make=lambda config, workers, _: TorchftJob(config, workers, timeout_ms=5000, heartbeat_ms=100, tick_ms=100),
-        needs="torchft",
         min_slowdown=20,
     ),
     TORCHFT_TUNED: RecoveryContender(
         description="the same with about the shortest times that a busy machine bears: dead after 0.5 s",
         make=lambda config, workers, _: TorchftJob(config, workers, timeout_ms=500, heartbeat_ms=50, tick_ms=10),
-        needs="torchft",
         min_slowdown=2,
     ),
     RESTART: RecoveryContender(

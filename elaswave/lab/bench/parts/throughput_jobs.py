@@ -30,7 +30,7 @@ from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.lab.bench.harness.result import PROGRESS
 from elaswave.lab.bench.parts.mttr_contenders import CONTENDERS
 from elaswave.lab.bench.parts.mttr_contenders import TORCHFT as TORCHFT_DEFAULT
-from elaswave.lab.bench.workloads import fixed_time_layers
+from elaswave.lab.bench.workloads import fixed_time, fixed_time_layers
 from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.lab.policies import WITH_DVFS
 from elaswave.lab.simulator.goodput import OURS
@@ -148,7 +148,7 @@ def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> Iter
         for pid in pids.values():
             processes.watch(pid)
         if not contender.meets_failure_only:
-            processes.send(pids[VICTIM], fixed_time_layers.HALF_SPEED)
+            processes.send(pids[VICTIM], fixed_time.HALF_SPEED)
             yield time_phase(STRAGGLER, grid.ranks)
         job.inject(processes, FaultKind.NODE, {VICTIM: pids[VICTIM]})
         yield time_phase(FAILURE, grid.ranks - 1)
@@ -187,7 +187,7 @@ def _follow_clock(governor: Governor) -> None:
     The throttle would also stretch Python's time and the waits for a core, and only for the contender with DVFS.
     """
     governor.throttled = lambda mark_part, device, note_idle: mark_part
-    fixed_time_layers.DEVICE.clock_slowdown = lambda: governor.slowdown
+    fixed_time.DEVICE.clock_slowdown = lambda: governor.slowdown
 
 
 def _with_fixed_time(backward_weight: Callable[[int, int, int], None]) -> Any:
@@ -199,7 +199,7 @@ def _with_fixed_time(backward_weight: Callable[[int, int, int], None]) -> Any:
     def timed_backward_weight(micro_batch: int, start: int, stop: int) -> None:
         began_s = time.monotonic()
         backward_weight(micro_batch, start, stop)
-        fixed_time_layers.DEVICE.sleep_until_done(began_s, (stop - start) * fixed_time_layers.DEVICE_LAYER_S)
+        fixed_time.DEVICE.sleep_until_done(began_s, (stop - start) * fixed_time_layers.DEVICE_LAYER_S)
 
     return timed_backward_weight
 

@@ -12,6 +12,8 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
+lazy from peft import LoraConfig, get_peft_model
+lazy from transformers import GPT2LMHeadModel, logging
 
 from elaswave.config import Config
 from elaswave.lab.bench.workloads.workload import Workload
@@ -27,8 +29,7 @@ WORDS = 50_257
 
 def import_libraries() -> None:
     """Import peft and transformers in advance, so that their memory isn't counted as a model's."""
-    import peft  # noqa: F401
-    from transformers import GPT2LMHeadModel  # noqa: F401
+    _ = get_peft_model, GPT2LMHeadModel
 
 
 class NextTokens(nn.Module):
@@ -39,9 +40,6 @@ class NextTokens(nn.Module):
 
     def __init__(self, name: str) -> None:
         """Load pretrained GPT-2, with LoRA adapters if `name` is `LORA`, and turn its dropout off."""
-        from peft import LoraConfig, get_peft_model
-        from transformers import GPT2LMHeadModel, logging
-
         super().__init__()
         logging.disable_progress_bar()
         model = GPT2LMHeadModel.from_pretrained(REPOSITORY)

@@ -5,7 +5,6 @@ import signal
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
 
 import torch
 from torch import nn
@@ -13,26 +12,9 @@ from torch.nn import functional
 
 from elaswave.config import Config, Model
 from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.lab.bench.workloads.fixed_time import in_fixed_time, slow_down_on_signal
 
 HEADS = 4
-HALF_SPEED = signal.SIGRTMIN + 1
-
-
-class Device:
-    """The simulated device that a worker's layers wait for. Its slowdowns multiply the layers' time."""
-
-    def __init__(self) -> None:
-        self.clock_slowdown: Callable[[], float] = lambda: 1.0
-        self.straggler_slowdown = 1.0
-
-    def sleep_until_done(self, began_s: float, work_s: float) -> None:
-        """Sleep until work that began at `began_s` (monotonic) has taken `work_s` seconds, times the slowdowns."""
-        left_s = began_s + work_s * self.clock_slowdown() * self.straggler_slowdown - time.monotonic()
-        if left_s > 0:
-            time.sleep(left_s)
-
-
-DEVICE = Device()  # of this process
 
 
 class Blocks:
@@ -84,16 +66,11 @@ class FixedTimeLayer(nn.Module):
 
     def __init__(self, layer_s: float, backward: int) -> None:
         super().__init__()
-        self._layer_s = layer_s
-        self._backward = backward  # how many times as long as forward the backward pass takes
+        self.layer_s = layer_s
+        self.backward = backward
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
-        """Compute the layer, and sleep so that this pass, and later the backward pass, takes its set time."""
-        timer = _LayerTimer(self._layer_s)
-        # a backward pass doesn't get to an input without a gradient, so the first layer sleeps at its output
-        at_output = timer.begin if x.requires_grad else partial(timer.sleep, self._backward)
-        x = _PassHooks.apply(x, timer.begin, partial(timer.end, self._backward))
-        return _PassHooks.apply(self.compute(x), partial(timer.end, 1), at_output)
+        return in_fixed_time(self.compute, x, self.layer_s, self.backward)
 
     def compute(self, x: torch.Tensor) -> torch.Tensor:
         raise NotImplementedError
@@ -129,41 +106,6 @@ class PacedBlock(FixedTimeLayer):
         return x + self.narrow(functional.gelu(self.widen(functional.layer_norm(x, (width,)))))
 
 
-class _LayerTimer:
-    def __init__(self, layer_s: float) -> None:
-        self._layer_s = layer_s
-        self._began_s = 0.0
-
-    def begin(self) -> None:
-        self._began_s = time.monotonic()
-
-    def end(self, times: int) -> None:
-        """Sleep until `times` times a forward's duration has passed since `begin`."""
-        DEVICE.sleep_until_done(self._began_s, times * self._layer_s)
-
-    def sleep(self, times: int) -> None:
-        """Sleep for `times` times the duration of the layer's forward pass."""
-        self.begin()
-        self.end(times)
-
-
-class _PassHooks(torch.autograd.Function):
-    """An identity at a layer's input or output that calls one function in forward, and another in backward."""
-
-    @staticmethod
-    def forward(
-        ctx: Any, x: torch.Tensor, in_forward: Callable[[], None], in_backward: Callable[[], None]
-    ) -> torch.Tensor:
-        ctx.in_backward = in_backward
-        in_forward()
-        return x.view_as(x)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Any) -> tuple[torch.Tensor, None, None]:
-        ctx.in_backward()
-        return gradients[0], None, None
-
-
 # What `elaswave bench soak` trains: layers that mostly sleep, so that eight workers share two cores; the same awake.
 
 WIDTH = 64
@@ -192,7 +134,7 @@ class OnDevice(Blocks):
         """Set up fixed-time layers, whose backward pass takes `backward` times a forward, and handle `HALF_SPEED`."""
         super().__init__(config.layers, WIDTH, DEVICE_LAYER_S)
         self._make = partial(FixedTimeLinear, WIDTH, DEVICE_LAYER_S, backward)
-        signal.signal(HALF_SPEED, lambda number, frame: setattr(DEVICE, "straggler_slowdown", 2.0))
+        slow_down_on_signal()
 
 
 class Numbers(Vectors):

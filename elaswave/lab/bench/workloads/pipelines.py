@@ -19,6 +19,8 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.nn.utils import clip_grads_with_norm_, get_total_norm
+lazy import deepspeed
+lazy from deepspeed.pipe import LayerSpec, PipelineModule
 
 from elaswave.base.device import CPU
 from elaswave.config import Config
@@ -123,9 +125,6 @@ class DeepSpeedPipeline:
 
     def __init__(self, workload: Workload) -> None:
         """Build this worker's stage and its engine."""
-        import deepspeed
-        from deepspeed.pipe import LayerSpec, PipelineModule
-
         stages = workload.config.parallelism.stages
         specs = [LayerSpec(StageLayers, workload, stage) for stage in range(stages)]
         with redirect_stdout(None):  # DeepSpeed prints its layers
@@ -145,7 +144,7 @@ class DeepSpeedPipeline:
 
 def deepspeed_pipeline(config: Config, rank: int, world: int) -> Iterator[StepFigures]:
     """Train one stage of DeepSpeed's pipeline without end, and yield each step's loss."""
-    deepspeed = import_deepspeed()
+    import_deepspeed()
     connect(rank, world)
     deepspeed.init_distributed(dist_backend="gloo", verbose=False)
     pipeline = DeepSpeedPipeline(Workload(config, builds_model=False))

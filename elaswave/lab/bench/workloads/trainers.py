@@ -4,7 +4,7 @@ import logging
 import tempfile
 import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -20,6 +20,7 @@ from torch.nn.functional import cross_entropy, relu
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader, TensorDataset
+lazy import deepspeed
 
 from elaswave.base.log import worker_log
 from elaswave.config import Config, Numerics
@@ -272,7 +273,7 @@ def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iter
 
 def deepspeed_zero(config: Config, rank: int, world: int) -> Iterator[StepFigures]:
     """Train with DeepSpeed's ZeRO stage 1 without end, and yield each step's loss."""
-    deepspeed = import_deepspeed()
+    import_deepspeed()
     connect(rank, world)
     deepspeed.init_distributed(dist_backend="gloo", verbose=False)
     workload = Workload(config)
@@ -290,14 +291,11 @@ def deepspeed_zero(config: Config, rank: int, world: int) -> Iterator[StepFigure
 
 def import_deepspeed() -> Any:
     """Import and return DeepSpeed, set to log only errors and to compile nothing."""
-    warnings.filterwarnings("ignore", category=FutureWarning)  # of names that newer releases of torch have renamed
-    import deepspeed
-
-    logging.getLogger("DeepSpeed").setLevel(logging.ERROR)
+    warnings.filterwarnings("ignore", category=FutureWarning)  # of names that DeepSpeed uses, and torch has renamed
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    logging.getLogger("DeepSpeed").setLevel(logging.ERROR)  # after the import, which sets another level
     # The first engine would import this, and torch's compiler with it: 40 MB that must not count as a model's memory.
-    with suppress(ImportError):
-        import_module("deepspeed.runtime.zero.muon.muon_optimizer")
+    import_module("deepspeed.runtime.zero.muon.muon_optimizer")
     return deepspeed
 
 
@@ -306,8 +304,6 @@ def deepspeed_engine(workload: Workload, accumulation: int, *, universal: bool =
 
     With `universal` it loads universal checkpoints, which any number of workers can resume from.
     """
-    import deepspeed
-
     config = {**deepspeed_settings(workload.config, accumulation), "checkpoint": {"load_universal": universal}}
     optimizer = workload.optimizer(workload.model, fused=True)
     return deepspeed.initialize(model=workload.model, optimizer=optimizer, config=config)[0]

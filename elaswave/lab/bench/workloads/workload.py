@@ -141,10 +141,13 @@ class Workload:
             total += loss.detach()
         return total
 
+    def samples(self, step: int, micro_batch: int) -> Sequence[int]:
+        return self._source.ids(step, micro_batch)
+
     def batch(self, step: int, micro_batch: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a micro-batch's inputs and targets on the device; tokens are (micro_batch_size, sequence) int64."""
-        return copy_to_device(self._source.batch(self._source.ids(step, micro_batch)), self._device)
+        return copy_to_device(self._source.batch(self.samples(step, micro_batch)), self._device)
 
     def draw_for(self, step: int, micro_batch: int) -> None:
         """Key the dropout of the next computation to the samples of this micro-batch."""
-        self._streams.select(step, self._source.ids(step, micro_batch))
+        self._streams.select(step, self.samples(step, micro_batch))

@@ -15,7 +15,8 @@ from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import paper, snapshot
 from elaswave.lab.bench.harness.jobs import LoggedCommit, RecoveryCost, recovery_cost
 from elaswave.lab.bench.parts import throughput_jobs
-from elaswave.lab.bench.workloads import fixed_time_layers, sizes
+from elaswave.lab.bench.parts.mttr_contenders import TorchftJob
+from elaswave.lab.bench.workloads import fixed_time, sizes
 from elaswave.lab.cli.bench import BENCHES, run
 from elaswave.run.events import Recorder
 
@@ -46,7 +47,7 @@ def folder(bench, tmp_path, monkeypatch):
     """With the results of three benches, on a machine that has no memory for more than 100 million parameters."""
     monkeypatch.setattr(sizes, "lack_of_memory", lambda millions, workers: "needs <more>" * (millions > 100))
     monkeypatch.setattr(sizes, "copy_s", lambda num_bytes: num_bytes / 4e9)
-    monkeypatch.setattr("elaswave.lab.bench.mttr._check_installed", lambda contenders: None)
+    monkeypatch.setattr(TorchftJob, "is_installed", lambda: True)
     monkeypatch.setattr(throughput_jobs, "measure", rates)
     monkeypatch.setattr("elaswave.lab.bench.harness.local_job.Starter", lambda *modules: open(os.devnull))  # noqa: SIM115
     words = ["--repetitions", "1", "--contenders", *(name.replace("-", " ") for name in LOST_S)]
@@ -158,14 +159,14 @@ def test_snapshots_by_size_are_the_default_ones():
 
 
 def test_sleeping_layers_follow_a_simulated_clock_and_nothing_else_does(monkeypatch):
-    monkeypatch.setattr(fixed_time_layers, "DEVICE", fixed_time_layers.Device())
+    monkeypatch.setattr(fixed_time, "DEVICE", fixed_time.Device())
     governor = Governor(from_mapping({"dvfs": {"backend": "simulated"}}), Recorder())
     throughput_jobs._follow_clock(governor)
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=[0]))
     assert governor.throttled(nullcontext, CPU, lambda: None) is nullcontext
-    assert fixed_time_layers.DEVICE.clock_slowdown() == 1
+    assert fixed_time.DEVICE.clock_slowdown() == 1
     monkeypatch.setattr(Governor, "slowdown", 0.9)
-    assert fixed_time_layers.DEVICE.clock_slowdown() == 0.9
+    assert fixed_time.DEVICE.clock_slowdown() == 0.9
 
 
 def commit(slot, step, t, pid=1):
