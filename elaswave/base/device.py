@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import torch
 
@@ -253,7 +253,7 @@ def _tf32_settings() -> dict[str, bool]:
     Scripts choose that, and so does `NVIDIA_TF32_OVERRIDE`, in which nodes may differ.
     """
     matmul = torch.backends.cuda.matmul
-    cudnn = torch.backends.cudnn
+    cudnn: Any = torch.backends.cudnn  # its type lacks the settings by operation
     if os.environ.get("NVIDIA_TF32_OVERRIDE") == "0":
         return {}
     return {"products": matmul.fp32_precision == "tf32", "convolutions": cudnn.conv.fp32_precision == "tf32"}

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
+import torch.cuda.nccl
 
 from elaswave.base.child_process import ChildProcess
 from elaswave.base.log import log

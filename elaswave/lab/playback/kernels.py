@@ -14,6 +14,7 @@ from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
+from torch._guards import active_fake_mode
 from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
@@ -160,7 +161,7 @@ class KernelRecorder(TorchDispatchMode):
 
     def _record(self, func: Any, types: Sequence[type], args: Sequence[Any], options: dict[str, Any]) -> Any:
         """Record an operation by where it runs (device, host, or a copy between them), and return its result."""
-        if types or torch._guards.active_fake_mode() is not None:  # DTensor is working out shapes
+        if types or active_fake_mode() is not None:  # DTensor is working out shapes
             return func(*args, **options)
         name = func.overloadpacket.__name__
         if func.is_view or name in WITHOUT_KERNEL or func.namespace in ("prim", "profiler"):

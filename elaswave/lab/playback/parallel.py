@@ -44,7 +44,7 @@ class Axis:
     def __init__(self, mesh: DeviceMesh | None = None) -> None:
         self.size = 1 if mesh is None else mesh.size()
         self._mesh = mesh if self.size > 1 else None
-        self._group = self._mesh and self._mesh.get_group()
+        self._group = None if self._mesh is None else self._mesh.get_group()
 
     def weight(self, *size: int, cut: int | None = None) -> nn.Parameter:
         """Create a parameter that is sharded along the dimension `cut`, or replicated on all workers without one."""

@@ -378,7 +378,7 @@ def _word_multipliers() -> torch.Tensor:
 
 
 @lru_cache(maxsize=1 << 16)
-def _block_multiplier(block: int) -> int:
+def _block_multiplier(block: int | np.integer) -> int:
     """Return the hash's odd, pseudo-random multiplier for a block of positions."""
     return mix(int(block) ^ 0x5851F42D4C957F2D) | 1
 

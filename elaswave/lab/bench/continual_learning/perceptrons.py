@@ -338,8 +338,9 @@ def candidate(contender: str, number: int) -> Setting:
     """Draw a contender's candidate setting `number`, counted from 0. The same arguments give the same setting."""
     generator = np.random.default_rng([5, list(SEARCH_SPACES).index(contender), number])  # 5 is an arbitrary tag
     fixed, bounds = SEARCH_SPACES[contender]
-    drawn = {name: float(np.exp(generator.uniform(*np.log(between)))) for name, between in bounds.items()}
-    free_first = fixed.optimizer == "classp" and bool(generator.random() < 0.5)
+    logarithms = {name: np.log(between).tolist() for name, between in bounds.items()}
+    drawn = {name: float(np.exp(generator.uniform(low, high))) for name, (low, high) in logarithms.items()}
+    free_first = fixed.optimizer == "classp" and generator.random() < 0.5
     return replace(fixed, free_first=free_first, **cast(Any, drawn))
 
 

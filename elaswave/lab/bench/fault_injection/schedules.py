@@ -18,7 +18,7 @@ HOLD_AT = StepPart.BACKWARD
 then tells whether it has seen a new view, and whether it leaves."""
 PARTS = tuple(StepPart)
 PHASES = tuple(Phase)
-SUBSTITUTES: dict[str, str] = {
+SUBSTITUTES: dict[str, StepPart | Phase] = {
     StepPart.VOTE: StepPart.REDUCE,
     StepPart.STEP: StepPart.SNAPSHOT,
     StepPart.GATHER: StepPart.COMMIT,
