@@ -25,7 +25,7 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
-from elaswave.core.identity import script_digest, versions
+from elaswave.core.identity import former_script_digests, script_digest, versions
 from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, may_differ, short_path
@@ -240,7 +240,7 @@ class Checkpoints(CheckpointWriter):
             return
         if origin is None:
             self._check_start_over()
-        elif changed := changed_code(self.format.code(origin), self.code):
+        elif changed := self._changed_since(origin):
             self._refuse_edit(changed, origin, Command.of_this_job().allowing("script"))
         elif self.format.has_manifests and self._run_folder is not None and not config.folder:
             with sandbox_hooks.active.outside_of_sandbox(), contextlib.suppress(OSError):
@@ -257,8 +257,16 @@ class Checkpoints(CheckpointWriter):
         if self._config.folder:
             why = f"gets no checkpoints without checkpoint.every_steps. To resume the run before: {resuming}"
             raise ConfigError("checkpoint.folder", self._config.folder, why)
-        if "script" in changed_code(self.format.code(skipped), self.code):
+        if "script" in self._changed_since(skipped):
             self._refuse_edit(["script"], skipped, resuming)
+
+    def _changed_since(self, checkpoint: Path) -> list[str]:
+        """Return the names of the code that has changed since a checkpoint was written."""
+        stored = self.format.code(checkpoint)
+        changed = changed_code(stored, self.code)
+        if "script" in changed and stored["script"] in former_script_digests(os.environ):
+            changed.remove("script")
+        return changed
 
     def _refuse_edit(self, changed: Sequence[str], checkpoint: Path, anyway: Command) -> None:
         """Raise ConfigError for code that has `changed` since a checkpoint, unless the user allows that."""

@@ -32,6 +32,7 @@ from elaswave.launch.command import may_differ, normalized
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.worker.script_facts import original_of
 from elaswave.launch.worker.unused_settings import peek_arguments
+from elaswave.state.checkpoint import migrate
 from elaswave.state.numerics.threads import can_flush
 
 # Paths may differ between nodes, so scripts are compared by code, settings files by content, absolute paths not at all.
@@ -44,6 +45,7 @@ PLACE_ARGUMENTS = frozenset(
 SETTINGS_SUFFIXES = frozenset({".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml"})
 """Suffixes of settings files, which programs read and don't write while they train; workers compare their content."""
 CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
+PARSER_ERRORS = (SyntaxError, ValueError, RecursionError, MemoryError)
 
 Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
 
@@ -54,12 +56,24 @@ def script_digest(environ: Mapping[str, str]) -> str:
     Empty for a process without a script, such as a notebook or `python -c`, and for ElasWave's trainer, which is fully
     described by its config.
     """
+    script = _script(environ)
+    return "" if script is None else _code_digest(script)
+
+
+def former_script_digests(environ: Mapping[str, str]) -> set[str]:
+    """Return the digests that this process's script has in checkpoints which an earlier Python has written."""
+    with contextlib.suppress(OSError, *PARSER_ERRORS):
+        if script := _script(environ):
+            return {_short_digest(dump.encode()) for dump in migrate.former_dumps(script.read_bytes())}
+    return set()
+
+
+def _script(environ: Mapping[str, str]) -> Path | None:
+    """Return the file with the script's text as it was when the job began; None if there is no script."""
     main = sys.modules["__main__"]
     spec = getattr(main, "__spec__", None)
     path = getattr(main, "__file__", None)
-    if path is None or (spec is not None and spec.name == TRAINER_MODULE):
-        return ""
-    return _code_digest(original_of(path, environ))
+    return None if path is None or (spec is not None and spec.name == TRAINER_MODULE) else original_of(path, environ)
 
 
 def structure_digest(models: Iterable[torch.nn.Module]) -> str:
@@ -152,7 +166,7 @@ def _code_digest(script: Path) -> str:
         return "unknown"
     try:
         return _short_digest(ast.dump(ast.parse(text)).encode())
-    except SyntaxError, ValueError, RecursionError, MemoryError:
+    except PARSER_ERRORS:
         return _short_digest(text)
 
 

@@ -6,7 +6,7 @@ To add a step, write a function that changes the stored values in place, and lis
 `STATE_STEPS`. A step runs for every checkpoint, so it tests for what it converts: a missing key, or a revision below
 `REVISION`. Raise `REVISION` in a release that changes a format or corrects a result.
 
-Commands that start without torch read manifests, so torch is imported where it is used.
+Commands that start without torch read manifests, so torch is imported lazily.
 """
 
 import ast
@@ -150,6 +150,27 @@ def manifest(values: Stored) -> Stored:
     except (ArithmeticError, AttributeError, KeyError, TypeError) as error:
         raise ValueError(f"an entry is missing or malformed: {error}") from error
     return values
+
+
+# -- digests of scripts ----------------------------------------------------------------------------------------
+
+
+def former_dumps(script: bytes) -> Iterator[str]:
+    """Yield the texts that `ast.dump` made of a script with Python 3.12, with 3.11, and with 3.13 or 3.14.
+
+    A checkpoint knows its script by the digest of such a text. Each of these lacks more fields than the one before.
+    """
+    tree = ast.parse(script)
+    for is_left_out in (
+        lambda name, _: name == "is_lazy",
+        lambda name, _: name == "type_params",
+        lambda _, value: value == [],
+    ):
+        for node in [*ast.walk(tree)]:
+            for name, value in [*ast.iter_fields(node)]:
+                if is_left_out(name, value):
+                    delattr(node, name)
+        yield ast.dump(tree, show_empty=True)
 
 
 # -- weights that were tied otherwise --------------------------------------------------------------------------
