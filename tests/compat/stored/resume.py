@@ -1,27 +1,31 @@
-"""Checks that the runs and checkpoints of earlier releases still open, and resume with the right bits.
+"""Checks that the runs and checkpoints of earlier releases still open whole, and resume with the right result.
 
-    .venv/bin/python tests/compat/stored/resume.py  # of the environment to be tested; a minute
+    .venv/bin/python tests/compat/stored/resume.py  # of the environment to be tested
     ... resume.py --make                               # makes run/ and expected.json anew, with that environment
     ... resume.py --make-loop NAME                     # makes NAME/ and NAME.json anew, one of LOOPS
     ... resume.py --only NAME                          # goes on from that one alone
 
-Goes on from the checkpoint of step 8 in run/ with three workers instead of two, and compares the digest of step 12 with
-the one that the stored run ended with. Kernels that depend on the processor are turned off, so that the bits do not.
-Should they differ all the same, the whole job is run anew from its first step: when that has other bits than the stored
-run already at step 8, it is torch or the processor that computes otherwise, and the losses are compared instead.
+Each checkpoint is resumed, mostly with three workers instead of two. What the job has loaded must be the stored state,
+bit for bit. Its result must be the stored one; kernels that depend on the processor are turned off for that. Other last
+bits pass only if all numbers are near, and another torch or the processor is the cause.
 Exit status: 0 as promised, 1 not.
 """
 
 import json
+import math
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
 from array import array
+from importlib import metadata
 from pathlib import Path
 
 from tokenizers import Tokenizer
+lazy from stored_state import unequal_entries
 
 HERE = Path(__file__).resolve().parent
 ANYWHERE = {
@@ -33,16 +37,14 @@ ANYWHERE = {
 }
 
 
-def elaswave(place, *words, **variables):
+def run_elaswave(place, *words, **variables):
     environment = {k: v for k, v in os.environ.items() if not k.startswith("ELASWAVE_")} | ANYWHERE | variables
-    done = subprocess.run(
-        [str(Path(sys.executable).parent / "elaswave"), *words],
-        cwd=place,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=400,
-    )
+    command = [str(Path(sys.executable).parent / "elaswave"), *words]
+    return subprocess.run(command, cwd=place, env=environment, capture_output=True, text=True, timeout=400)
+
+
+def elaswave(place, *words, **variables):
+    done = run_elaswave(place, *words, **variables)
     if done.returncode:
         output = done.stdout[-1500:] + done.stderr[-1500:]
         print(f"BROKEN  elaswave {' '.join(words)} ended with {done.returncode}:\n{output}")
@@ -73,6 +75,9 @@ LOOPS = {
     "steered_471cb09e": "blend/steered.toml",
     "muon_05ba0b39": "muon/job.toml",
     "groups_28809884": "groups/job.toml",
+    "changing_5d33b065": "changing_loop.py",
+    "changing_python315": "changing_loop.py",
+    "groups_python315": "groups/muon.toml",
 }
 """Stored checkpoints of step 6, and the scripts that made them; `loop` is of 29bf59d."""
 UNEDITED = {"plain_accelerate.py", "ranks_accelerate.py", "ranks_lightning.py"}
@@ -88,17 +93,23 @@ AS_BEFORE = {
 """Runs whose result was corrected since, with the settings that ask for the earlier one; see README.md. The stored bits
 then show that step, weights, optimizer and place in the data are those of the checkpoint."""
 WARNING = "the checkpoint is of an earlier release"
+BY_AUTO = {"changing_5d33b065", "changing_python315"}
+"""`auto` resumes these, so it must know their script again."""
+ON_STDLIB = {"muon_05ba0b39", "groups_28809884"}
+"""These have read the standard library of Python 3.11. They are refused, and go on with other data as the job says."""
+MOVED_BY_ROUNDING = {"own_loop.py": ("/state/0.bias ", "/state/1.running_mean ")}
+"""A bias before BatchNorm has only rounding errors for a gradient, which Adam turns into steps. The mean follows."""
 
 
 def folder_of(name):
     return "checkpoint-6" if LOOPS[name] in TRAINERS else "step-00000006"
 
 
-def run_script(place, script, *settings, workers=2):
+def run_script(place, script, *settings, workers=2, **variables):
     """Run a script, and return what it printed; or a config, and return its last loss and digest."""
     if script.endswith(".toml"):
         shutil.copytree((HERE / script).parent, place / Path(script).parent, dirs_exist_ok=True)
-        elaswave(place, "launch", script, "--workers", str(workers), *settings)
+        elaswave(place, "launch", script, "--workers", str(workers), *settings, **variables)
         report = newest(place)
         return {
             "last": report["steps"]["last"],
@@ -108,11 +119,11 @@ def run_script(place, script, *settings, workers=2):
     shutil.copy(HERE / script, place)
     if script in TRAINERS:
         resumed = [setting.partition("=")[2] for setting in settings if setting.startswith("--checkpoint.resume=")]
-        told = elaswave(place, "run", "--workers", str(workers), script, *resumed, ELASWAVE_WORKERS="2")
+        told = elaswave(place, "run", "--workers", str(workers), script, *resumed, ELASWAVE_WORKERS="2", **variables)
     elif script in UNEDITED:
-        told = elaswave(place, "run", "--workers", str(workers), *settings, script, ELASWAVE_WORKERS="2")
+        told = elaswave(place, "run", "--workers", str(workers), *settings, script, ELASWAVE_WORKERS="2", **variables)
     else:
-        told = elaswave(place, "run", "--workers", str(workers), script, *settings)
+        told = elaswave(place, "run", "--workers", str(workers), script, *settings, **variables)
     lines = [line[line.index("{") :] for line in told.splitlines() if '{"first"' in line]
     if not lines:
         print(f"BROKEN  {script} {' '.join(settings)} has ended without printing its result:\n{told[-1500:]}")
@@ -161,33 +172,75 @@ def is_found_by_auto(place, name):
         "one warning says that results differ": events.count(WARNING) == 1 and "results will differ" not in events,
     }
     for what, holds in checks.items():
-        print(f"{'holds ' if holds else 'BROKEN'}  {name}: with corrected tokens, {what}")
+        tell(holds, f"{name}: with corrected tokens, {what}")
     return all(checks.values())
+
+
+def tell(holds, what):
+    print(f"{'holds ' if holds else 'BROKEN'}  {what}")
+    return holds
+
+
+def spying(place, name):
+    """Return the variables with which a job writes what it has loaded."""
+    return {"PYTHONPATH": str(HERE / "spy"), "LOADED_STATE": str(place / "loaded" / name)}
+
+
+def is_loaded_whole(place, name, checkpoint):
+    unequal = unequal_entries(checkpoint, place / "loaded" / name)
+    return tell(
+        not unequal, f"{name}: the loaded state has the stored bits" + "".join(f"; not {key}" for key in unequal[:6])
+    )
+
+
+def is_of_this_torch(checkpoint):
+    versions = json.loads(next(checkpoint.rglob("elaswave.json")).read_text()).get("versions", {})
+    return versions.get("torch", "").partition("+")[0] == metadata.version("torch").partition("+")[0]
+
+
+def way_on(place, name, resume):
+    """Resume a run whose data has changed, which must be refused; return the variables of the advised command."""
+    shutil.copytree((HERE / LOOPS[name]).parent, place / Path(LOOPS[name]).parent, dirs_exist_ok=True)
+    words = ["launch", LOOPS[name], "--workers", "3", resume]
+    done = run_elaswave(place, *words)
+    advice = re.search(r"files have changed since.* To go on anyway: (\w+)=(\w+) elaswave (.*)", done.stderr)
+    if not tell(
+        done.returncode and advice and shlex.split(advice[3]) == words, f"{name}: other data is refused in words"
+    ):
+        raise SystemExit(1)
+    return {advice[1]: advice[2]}
 
 
 def goes_on(place, name):
     """Go on from the checkpoint of step 6 of a loop, with three workers instead of two; returns whether all held."""
+    script, checkpoint = LOOPS[name], HERE / name / folder_of(name)
     expected = json.loads((HERE / f"{name}.json").read_text())
     shutil.copytree(HERE / name, place / name)
     if name == "documents_1e123c04" and not is_found_by_auto(place, name):
         return False
     settings = AS_BEFORE.get(name, ())
-    resume = f"--checkpoint.resume={name}/{folder_of(name)}"
-    found = run_script(place, LOOPS[name], resume, *settings, workers=WORKERS.get(LOOPS[name], 3))
+    resume = [f"--checkpoint.resume={name}/{folder_of(name)}"]
+    if name in BY_AUTO:
+        resume = ["--checkpoint.resume=auto", f"--checkpoint.folder={name}", "--checkpoint.every_steps=6"]
+    variables = spying(place, name) | (way_on(place, name, *resume) if name in ON_STDLIB else {})
+    found = run_script(place, script, *resume, *settings, workers=WORKERS.get(script, 3), **variables)
     went_on = newest(place)["steps"]["number"] == 6 and found["last"] == 12
-    print(f"{'holds ' if went_on else 'BROKEN'}  {name}: its checkpoint of step 6 is gone on from")
+    if not (
+        tell(went_on, f"{name}: its checkpoint of step 6 is gone on from") and is_loaded_whole(place, name, checkpoint)
+    ):
+        return False
+    if name in ON_STDLIB:
+        return tell(math.isfinite(found["loss"]), f"{name}: it trains on with this Python's library")
     if found == expected:
-        print(f"holds   {name}: it ends with the same bits")
-        return went_on
-    other = "; ".join(differences(found, expected, 0)[:6])
-    if differences(found, expected, 1e-3):
-        print(f"BROKEN  {name}: another result: {other}")
-        return False
-    if run_script(place, LOOPS[name], *settings) == expected:
-        print(f"BROKEN  {name}: other bits, and a new run has the stored ones, so the resume is at fault: {other}")
-        return False
-    print(f"holds   {name}: other bits, but near, and a new run differs too, so torch or the processor does: {other}")
-    return went_on
+        return tell(True, f"{name}: it ends with the same bits")
+    other = "; ".join(differences(found, expected, 0)[:3])
+    if far := [
+        line for line in differences(found, expected, 1e-3) if not line.startswith(MOVED_BY_ROUNDING.get(script, ()))
+    ]:
+        return tell(False, f"{name}: another result: {'; '.join(far[:6])}")
+    if is_of_this_torch(checkpoint) and run_script(place, script, *settings) == expected:
+        return tell(False, f"{name}: other bits, and a new run has the stored ones, so the resume is at fault: {other}")
+    return tell(True, f"{name}: other last bits, from another torch or processor: {other}")
 
 
 def make_loop(place, name):
@@ -245,28 +298,18 @@ def main():
             len(old["recoveries"]) == expected["recoveries"],
             old["ok"] == expected["ok"],
         ]
-        print(f"{'holds ' if all(same) else 'BROKEN'}  the events of the stored run tell what they told")
-        elaswave(place, "launch", "job.toml", "--workers", "3", "--checkpoint.resume", "runs/old")
-        found = newest(place)
-        went_on = found["steps"]["number"] == 4 and found["steps"]["last"] == 12
-        print(f"{'holds ' if went_on else 'BROKEN'}  its checkpoint of step 8 is gone on from")
-        if found["digest"]["final"] == expected["digest"]:
-            print(f"holds   the last digest is {expected['digest']}")
-            return int(not (all(same) and went_on))
-        elaswave(place, "launch", "job.toml", "--workers", "2")
-        anew = newest(place)
-        if anew["steps"]["digests"][7] == expected["steps"]["digests"][7]:
-            print(
-                f"BROKEN  the last digest is {found['digest']['final']}, was {expected['digest']}; up to step 8 the "
-                "bits of a new run are those of the stored one, so the resume is at fault"
-            )
-            return 1
-        near = abs(found["steps"]["final_loss"] - expected["steps"]["final_loss"]) < 1e-3
-        print(
-            f"{'holds ' if near else 'BROKEN'}  this torch or processor has other bits from step 1 on; last loss "
-            f"{found['steps']['final_loss']}, was {expected['steps']['final_loss']}"
+        elaswave(
+            place, "launch", "job.toml", "--workers", "3", "--checkpoint.resume", "runs/old", **spying(place, "run")
         )
-        return int(not (near and all(same) and went_on))
+        found = newest(place)["steps"]
+        loss = expected["steps"]["final_loss"]
+        checks = [
+            tell(all(same), "the events of the stored run tell what they told"),
+            tell(found["number"] == 4 and found["last"] == 12, "its checkpoint of step 8 is gone on from"),
+            is_loaded_whole(place, "run", HERE / "run/checkpoints/step-00000008"),
+            tell(abs(found["final_loss"] - loss) < 1e-3, f"its last loss is {found['final_loss']}, and was {loss}"),
+        ]
+        return int(not all(checks))
 
 
 if __name__ == "__main__":
