@@ -237,15 +237,10 @@ class ByParameter(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state in float32 or better, where torch would round it to the parameter's dtype."""
-        super().load_state_dict(state_dict)
-        numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
-        parameters = [parameter for group in self.param_groups for parameter in group["params"]]
-        for number, parameter in zip(numbers, parameters, strict=True):
-            if number not in state_dict["state"]:
-                continue
-            for name in self.state_names:
-                kept = state_dict["state"][number][name]
-                self.state[parameter][name] = kept.to(_wide(parameter), copy=True)
+        with torch.optim.preserve_state_dtype_on_load():
+            super().load_state_dict(state_dict)
+        for parameter, state in self.state.items():
+            state |= {name: state[name].to(_wide(parameter), copy=True) for name in self.state_names}
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> Any:

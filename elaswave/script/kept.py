@@ -194,16 +194,19 @@ class KeptObjects:
         if len(states) != len(objects):
             why = f"the state is of {len(states)} objects; keep the same, in the same order"
             raise ConfigError("job.keep", len(objects), why)
+        is_recast = any(map(_has_other_dtypes, objects, states, strict=True))
         for kept_object, state in zip(objects, states, strict=True):
-            self.load_one(kept_object, state)
+            self.load_one(kept_object, state, is_recast=is_recast)
 
-    def load_one(self, kept_object: Any, state: Any) -> None:
+    def load_one(self, kept_object: Any, state: Any, *, is_recast: bool = False) -> None:
         """Load a state into one kept object.
 
+        An optimizer's state keeps its dtypes, such as float32 beside narrower weights, unless the model `is_recast`.
         An optimizer keeps the objects of its parameter groups: loading makes new ones, but the script may hold the old.
         """
         groups = kept_object.param_groups if isinstance(kept_object, Optimizer) else None
-        self._load_object(kept_object, state)
+        with torch.optim.preserve_state_dtype_on_load(not is_recast):
+            self._load_object(kept_object, state)
         if groups is not None and len(groups) == len(kept_object.param_groups):
             for group, loaded in zip(groups, [*map(dict, kept_object.param_groups)], strict=True):
                 for option in group.keys() - loaded.keys():
@@ -454,6 +457,12 @@ class KeptObjects:
             if name in state[BUFFERS]:
                 set_buffer(owner, own_name, state[BUFFERS][name], self.modules)
         self._changed_setup |= {(kind, name) for kind in SETUP_KINDS for name in state[kind]}
+
+
+def _has_other_dtypes(kept_object: Any, state: Any) -> bool:
+    """Return whether an object is a model whose parameters have other dtypes than in a state."""
+    parameters = kept_object.named_parameters() if isinstance(kept_object, nn.Module) else ()
+    return any(getattr(state.get(name), "dtype", weight.dtype) != weight.dtype for name, weight in parameters)
 
 
 def _has_state(own_state: Mapping[str, Any], state: Mapping[str, Any]) -> bool:

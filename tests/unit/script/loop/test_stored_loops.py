@@ -23,6 +23,7 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError, NumericsError
 from elaswave.job import connect_job
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.script.kept import KeptObjects
 from elaswave.script.variables import objects
 from elaswave.state import states
 from elaswave.state.checkpoint import migrate
@@ -90,6 +91,22 @@ def test_only_the_same_training_goes_on_in_a_folder(
     assert (
         "resumes with the checkpoint's setting: optimizer.groups.0.lr = 0.2, this run has 0.1" in capfd.readouterr().err
     )
+
+
+@pytest.mark.parametrize("saved_as", [torch.bfloat16, torch.float32])
+def test_an_optimizers_state_keeps_its_dtype_unless_the_model_has_another(saved_as):
+    def kept(dtype):
+        model = nn.Linear(1, 1, bias=False, dtype=dtype)
+        objects = KeptObjects()
+        objects.objects = [model, torch.optim.SGD(model.parameters(), momentum=0.9)]
+        return objects, objects.objects[1], model.weight
+
+    saved, optimizer, weight = kept(saved_as)
+    optimizer.state[weight]["momentum_buffer"] = wide = torch.full((1, 1), 1 + 2**-20)
+    loaded, optimizer, weight = kept(torch.bfloat16)
+    loaded.load(saved.states())
+    expected = wide if saved_as == torch.bfloat16 else wide.bfloat16()
+    torch.testing.assert_close(optimizer.state[weight]["momentum_buffer"], expected, rtol=0, atol=0)
 
 
 def test_values_of_numpy_come_back_as_they_were(tmp_path: Path):
