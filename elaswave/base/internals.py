@@ -45,6 +45,7 @@ TORCH_INTERNALS = Patch(
     name="torch-internals",
     reads=(
         "torch:{_foreach_add_, _foreach_copy_, _foreach_div_, _foreach_norm, _C.TensorBase}",
+        "torch._C:_set_deterministic_algorithms",
         "torch:Tensor.{_version, _base, _indices, _values, _backward_hooks, _post_accumulate_grad_hooks}",
         "torch.nn:Module.{_parameters, _buffers, _modules, _non_persistent_buffers_set, _call_impl, _forward_hooks, "
         "_forward_pre_hooks, _backward_hooks, _backward_pre_hooks, _forward_hooks_with_kwargs, "
@@ -91,14 +92,11 @@ TORCHRUN_INTERNALS = Patch(
         "torch.distributed.elastic.agent.server.local_elastic_agent:LocalElasticAgent.{_start_workers, "
         "_monitor_workers, _exit_barrier, _exit_barrier_timeout, _pcontext}",
         "torch.distributed.elastic.multiprocessing.api:SubprocessContext.{_poll, _close, _failures, "
-        "_running_local_ranks}",
+        "_running_local_ranks, _tail_logs, _numa_options}",
         "torch.distributed.elastic.multiprocessing.subprocess_handler:SubprocessHandler.{_popen, _stdout, _stderr}",
         "torch.distributed.elastic.multiprocessing.tail_log:TailLog.{_name, _dst, _log_files, _log_line_prefixes, "
-        "_finished_events}",
+        "_log_line_filter, _finished_events}",
         "torch:{cuda._is_in_bad_fork, xpu._is_in_bad_fork}",
-        "torch.distributed.elastic.multiprocessing.api:PContext._tail_logs",
-        "torch.distributed.elastic.multiprocessing.api:SubprocessContext._numa_options",
-        "torch.distributed.elastic.multiprocessing.tail_log:TailLog._log_line_filter",
     ),
     reason="The agent restarts single workers, and forwards their output.",
     tested="torch",

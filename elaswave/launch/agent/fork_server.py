@@ -141,7 +141,7 @@ def import_early(script_modules: Sequence[str]) -> frozenset[str]:
 def keep_unions_as_written() -> None:
     """Bypass typing's cache, so that a union keeps its types in the order in which they are written.
 
-    The cache takes `Union[int, float]` for `Union[float, int]` if that was used shortly before.
+    The cache takes `Optional[int | float]` for `Optional[float | int]` if that was used shortly before.
 
     What was used shortly before differs in a fork, where many modules are imported already. Parsers try the types in
     order: a framework's parser would read a limit of 1 batch as 1.0, which means all.
@@ -255,7 +255,7 @@ def exit_as_python_would(error: BaseException | None) -> NoReturn:
             sys.stderr.write(error.code + "\n")
     elif error is not None:
         status = 1
-        sys.last_value = error  # as Python sets it
+        sys.last_exc = sys.last_value = error  # as Python sets them
         try:
             sys.excepthook(type(error), error, error.__traceback__)
         except SystemExit as chosen_exit:
@@ -545,7 +545,7 @@ def _can_serve(environment: Mapping[str, str]) -> bool:
     """Return whether a fork of this process can be the fork server.
 
     This process must have imported torch as a worker would, and have one thread. It must not have initialized CUDA, as
-    torchrun does with a torch that is built for it, to choose NUMA options.
+    torchrun does on a machine with GPUs, to choose NUMA options.
     """
     is_alike = not imports_would_differ(environment_at_start(), environment, frozenset())
     return is_alike and "torch" in sys.modules and threading.active_count() == 1 and not has_used_accelerator()

@@ -117,7 +117,7 @@ class ElasticAgent(LocalElasticAgent):
 
     def _start_first_process(self, spec: WorkerSpec, env: dict[str, str], **options: Any) -> WorkerProcess:
         """Start the first process of a rank. `env` is changed in place, and is kept for the rank's later processes."""
-        if getattr(spec, "virtual_local_rank", False):  # LOCAL_RANK is 0 for all, and each sees another GPU
+        if spec.virtual_local_rank:  # LOCAL_RANK is 0 for all, and each sees another GPU
             env[LOCAL_RANK] = str(options["local_rank_id"])
             env[GPUS_OF_RANKS] = gpus_of_ranks(os.environ.get(VISIBLE), spec.local_world_size)
         return WorkerProcess(self._program, env, **options)

@@ -7,14 +7,12 @@ import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from torch.distributed.elastic.multiprocessing.api import ProcessFailure, RunProcsResult, SubprocessContext
-from torch.distributed.elastic.multiprocessing.subprocess_handler import get_subprocess_handler
 
 from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
-from elaswave.base.foreign_code import signature_of
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.launch import write_sandbox
@@ -150,9 +148,6 @@ class LocalRanks:
         environment = {**template.environment, **variables}
         if environment.get(ERROR_FILE):
             environment[ERROR_FILE] = destination.error_file
-        options: dict[str, Any] = {}
-        if "numa_options" in signature_of(get_subprocess_handler).parameters:  # torch 2.9 and newer
-            options["numa_options"] = getattr(self._context, "_numa_options", None)
         process = WorkerProcess(
             self._program,
             environment,
@@ -162,7 +157,7 @@ class LocalRanks:
             stdout=destination.stdout,
             stderr=destination.stderr,
             local_rank_id=template.local_rank,
-            **options,
+            numa_options=self._context._numa_options,
         )
         self.expect_to_join(process)
         return process

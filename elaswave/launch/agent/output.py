@@ -77,7 +77,7 @@ class WorkerLogs:
 
     def _follow_new_file(self, local_rank: int, old_path: str, path: str) -> None:
         """Replace each of torch's threads that echo a rank's log at `old_path` by one that echoes `path`."""
-        for tail in [*_tails_of(self._context), *self._tails]:
+        for tail in [*self._context._tail_logs, *self._tails]:
             if tail._log_files.get(local_rank) != old_path:
                 continue
             tail._finished_events[local_rank].set()
@@ -86,21 +86,13 @@ class WorkerLogs:
                 {local_rank: path},
                 tail._dst,
                 tail._log_line_prefixes,
-                log_line_filter=getattr(tail, "_log_line_filter", lambda _: True),
+                log_line_filter=tail._log_line_filter,
             )
             if path != TERMINAL:
                 self._tails.append(successor.start())
             if tail in self._tails:
                 self._tails.remove(tail)
                 tail.stop()
-
-
-def _tails_of(context: SubprocessContext) -> list[tail_log.TailLog]:
-    """Return torch's own log tails, which it keeps in a list, or before torch 2.11 in one attribute per stream."""
-    tails = getattr(context, "_tail_logs", None)
-    if tails is None:
-        tails = [getattr(context, "_stdout_tail", None), getattr(context, "_stderr_tail", None)]
-    return [tail for tail in tails if tail is not None]
 
 
 def _with_folders_created(destination: OutputPaths) -> OutputPaths:

@@ -413,7 +413,6 @@ def run(words: Sequence[str]) -> None:
     stacks.print_at_crash()
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
-    main.__annotations__ = {}
     program = words[1] if words[0] == "-m" else os.path.abspath(words[0])
     facts = facts_about(program, os.environ)
     if facts is not None and facts.needs_sandbox:
@@ -488,14 +487,14 @@ def _run_file(path: str, main: ModuleType) -> None:
         lines = [f"{line}\n" for line in decode_source(text).removesuffix("\n").split("\n")]
         linecache.cache[path] = (len(text), None, lines, path)  # tracebacks show the text that runs
     loader = SourceFileLoader("__main__", path)
-    vars(main).update(__file__=path, __loader__=loader, __builtins__=builtins, __cached__=None)
+    vars(main).update(__file__=path, __loader__=loader, __builtins__=builtins)
     try:
         exec(compile(text, path, "exec"), vars(main))
     except Exception as error:
         trace = error.__traceback__
         while trace is not None and trace.tb_frame.f_code.co_filename != path:  # skips the frames above the script
             trace = trace.tb_next
-        sys.last_value = error  # as Python sets it; a job that ends at the exit looks for it
+        sys.last_exc = sys.last_value = error  # as Python sets them; a job that ends at the exit looks for that
         sys.excepthook(type(error), error.with_traceback(trace), trace)
         sys.exit(1)
 

@@ -14,7 +14,7 @@ import torch
 
 from elaswave.base.foreign_code import resolve, signature_of
 from elaswave.base.internals import TORCHRUN_INTERNALS
-from elaswave.base.releases import TESTED, release_of, requirement
+from elaswave.base.releases import TESTED, install_advice, release_of
 
 FORCE_SUPERVISE = "ELASWAVE_FORCE_SUPERVISE"  # set to 1 to use supervisors although the agent could be replaced
 
@@ -54,7 +54,9 @@ REQUIREMENTS = (
     Requirement(_PROCESSES, "RunProcsResult", ("return_values", "failures", "stdouts", "stderrs")),
     Requirement(_PROCESSES, "ProcessFailure", ("local_rank", "pid", "exitcode", "error_file")),
     Requirement(
-        _HANDLERS, "get_subprocess_handler", ("entrypoint", "args", "env", "stdout", "stderr", "local_rank_id")
+        _HANDLERS,
+        "get_subprocess_handler",
+        ("entrypoint", "args", "env", "stdout", "stderr", "local_rank_id", "numa_options"),
     ),
     Requirement(_HANDLERS, "SubprocessHandler.__init__", source=("local_rank_id", "proc")),
     Requirement(_HANDLERS, "SubprocessHandler.close", ("death_sig",)),
@@ -65,7 +67,7 @@ REQUIREMENTS = (
 def why_too_old() -> str | None:
     if release_of(torch.__version__) >= release_of(TESTED["torch"]):
         return None
-    return f"torch {torch.__version__} is too old for --rdzv-backend=elaswave; pip install '{requirement('torch')}'"
+    return f"torch {torch.__version__} is too old for --rdzv-backend=elaswave; {install_advice('torch')}"
 
 
 def problems(requirements: tuple[Requirement, ...] = REQUIREMENTS) -> list[str]:

@@ -25,12 +25,8 @@ from elaswave.base.clock import SYSTEM, Clock
 from elaswave.launch.worker import child_signals
 from elaswave.launch.worker.status import this_worker
 
-NOTICE_SIGNALS = (
-    signal.SIGTERM,
-    signal.SIGINT,
-    signal.SIGUSR1,
-)  # the last is what Slurm's users ask for before the end
-TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers; from torch 2.9 on
+NOTICE_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)  # Slurm's users ask for the last before the end
+TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers
 ONE_NOTICE_S = 2.0  # a signal within this time of the first is a repetition of it, unless a person has pressed Ctrl-C
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 

@@ -96,7 +96,7 @@ def _set_mode(mode: int) -> None:
     if "torch._inductor" in sys.modules:
         torch.use_deterministic_algorithms(mode > 0, warn_only=0 < mode < STRICT)
     else:
-        torch.set_deterministic_debug_mode(mode)
+        torch._C._set_deterministic_algorithms(mode > 0, warn_only=0 < mode < STRICT)
 
 
 def is_strictness_ours() -> bool:
