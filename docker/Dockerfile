@@ -1,15 +1,15 @@
-# ElasWave with PyPI's torch, which on Linux is the build for CUDA (several GB) and also runs without a GPU. TORCH names
-# another release or the URL of a wheel, such as one for CPUs only. The entry point is torchrun.
+# ElasWave with PyPI's torch, which on Linux is the build for CUDA (5.6 GB) and also runs without a GPU. TORCH names
+# the URL of another wheel of that release, such as one for CPUs only. The entry point is torchrun.
 #
 #   docker build -f docker/Dockerfile -t REGISTRY/elaswave:0.7.0 . && docker push REGISTRY/elaswave:0.7.0
-FROM python:3.11-slim
+FROM python:3.15-slim
 
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
 
-ARG TORCH=torch==2.13.0
+ARG TORCH=torch==2.16.0
 # hadolint ignore=DL3013
 RUN pip install --no-cache-dir "$TORCH"
 

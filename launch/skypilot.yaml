@@ -31,7 +31,7 @@ secrets:
 
 setup: |
   export PATH=~/.local/bin:$PATH # where SkyPilot has put uv
-  uv venv --python 3.11 --allow-existing ~/training
+  uv venv --python 3.15 --allow-existing ~/training
   uv pip install --python ~/training --requirements requirements.txt
 
 run: |

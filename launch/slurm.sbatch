@@ -6,8 +6,9 @@
 #   JOIN=<job id> sbatch --nodes=1 launch/slurm.sbatch train.py --epochs 3      # one more node for that job
 #
 # It takes whole nodes, with one worker per GPU. Add --gpus-per-node=8 if the partition has nodes without, or demands it.
-# Submit it with your Python environment activated, from storage that all nodes see: log, run folder and secret are
-# there. At its time limit or a preemption, the job saves its step, is requeued, and resumes. See docs/running.md#clusters.
+# Submit it with your environment of Python 3.15 activated, from storage that all nodes see: log, run folder and secret
+# are there. At its time limit or a preemption, the job saves its step, is requeued, and resumes. See
+# docs/running.md#clusters.
 #
 #   WORKERS_PER_NODE  when it is not the number of GPUs per node
 #   MIN_NODES         for an unedited script with DDP or FSDP that can continue with fewer nodes than it started with

@@ -37,7 +37,10 @@ def run_cells(parts):
 
 @pytest.mark.slow
 def test_the_cells_end_with_the_file_to_send_in(tmp_path, monkeypatch, capsys):
-    """pip is a stand-in that notes its arguments."""
+    """pip and uv are stand-ins that note their arguments; uv makes the environment, too."""
+    (tmp_path / "uv.py").write_text(
+        "import sys, venv; print(*sys.argv)\nif 'venv' in sys.argv: venv.create(sys.argv[-1])"
+    )
     (tmp_path / "pip.py").write_text("import sys; print('pip', *sys.argv[1:])")
     (tmp_path / "nvidia-smi").write_text(OLD_DRIVER)
     (tmp_path / "nvidia-smi").chmod(0o755)
