@@ -6,32 +6,31 @@ The public names are re-exported lazily, so that planning and reporting start wi
 import atexit
 import gc
 import os
+import platform
 import sys
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:
-    from elaswave.config import Config
-    from elaswave.config import load as load_config
-    from elaswave.engines.pipeline.execution.experts import balance_experts
-    from elaswave.engines.pipeline.handles import Attempt
-    from elaswave.engines.pipeline.models.transformer import LayerSpec
-    from elaswave.errors import ElasWaveError, PeerLost
-    from elaswave.job import Job, join
+from elaswave.base.version import VERSION
+lazy from elaswave.base.linux import require_linux
+lazy from elaswave.config import Config
+lazy from elaswave.config import load as load_config
+lazy from elaswave.engines.pipeline.execution.experts import balance_experts
+lazy from elaswave.engines.pipeline.handles import Attempt
+lazy from elaswave.engines.pipeline.models.transformer import LayerSpec
+lazy from elaswave.errors import ElasWaveError, PeerLost
+lazy from elaswave.launch.worker import exit_report, late_compiler
 
-__version__: str = import_module("elaswave.base.version").VERSION
+if platform.system() == "Linux":
+    lazy from elaswave.job import Job, join
+else:
 
-_HOMES = {
-    "Attempt": ("elaswave.engines.pipeline.handles", "Attempt"),
-    "Config": ("elaswave.config", "Config"),
-    "ElasWaveError": ("elaswave.errors", "ElasWaveError"),
-    "Job": ("elaswave.job", "Job"),
-    "LayerSpec": ("elaswave.engines.pipeline.models.transformer", "LayerSpec"),
-    "PeerLost": ("elaswave.errors", "PeerLost"),
-    "balance_experts": ("elaswave.engines.pipeline.execution.experts", "balance_experts"),
-    "join": ("elaswave.job", "join"),
-    "load_config": ("elaswave.config", "load"),
-}
+    def __getattr__(name: str) -> None:
+        """Say why the names that train are missing here."""
+        if name in __all__:
+            require_linux()
+        raise AttributeError(name)
+
+
+__version__: str = VERSION
 
 __all__ = [
     "Attempt",
@@ -45,19 +44,6 @@ __all__ = [
     "join",
     "load_config",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    """Import a public name at its first use, so that `import elaswave` alone doesn't import torch."""
-    try:
-        module, attribute = _HOMES[name]
-    except KeyError:
-        raise AttributeError(
-            f"module 'elaswave' has no attribute {name!r}", name=name, obj=sys.modules[__name__]
-        ) from None
-    if module == "elaswave.job":
-        import_module("elaswave.base.linux").require_linux()
-    return getattr(import_module(module), attribute)
 
 
 def __dir__() -> list[str]:
@@ -88,9 +74,8 @@ if os.environ.keys().isdisjoint({"CUBLAS_WORKSPACE_CONFIG", "ELASWAVE_UNPATCHED"
     # torch reads it at a process's first matrix product only
     os.environ.update(CUBLAS_WORKSPACE_CONFIG=":4096:8", ELASWAVE_HAS_SET_WORKSPACE="1")
 if "ELASWAVE_NODE_SOCKET" in os.environ:  # in a worker: report errors of the script to the agent from here on
-    import_module("elaswave.launch.worker.exit_report").install()
+    exit_report.install()
     if "ELASWAVE_UNPATCHED" not in os.environ:
-        # now, as scripts create optimizers before they join
-        import_module("elaswave.launch.worker.late_compiler").install()
+        late_compiler.install()  # now, as scripts create optimizers before they join
     if "torch" in sys.modules:
         gc.freeze()  # imported modules are never garbage; collecting them at exit would take half a second

@@ -17,7 +17,7 @@ from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
 
-IGNORED_FIELDS = ("annotation", "returns", "is_lazy")  # every import has the last from Python 3.15 on
+IGNORED_FIELDS = ("annotation", "returns", "is_lazy")
 DIGEST_LENGTH = 8
 NEXT_DEFINITION = r"\n {0,%d}(?:def |async def |class |@)"
 

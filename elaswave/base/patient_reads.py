@@ -36,7 +36,7 @@ def wait_out[T](access: Callable[[], T]) -> T:
 def exists(path: Path) -> bool:
     """Return whether a path exists, and raise OSError if the storage can't tell.
 
-    `Path.exists` would take some errors for a no, and from Python 3.14 on all errors.
+    `Path.exists` would take every error for a no.
     """
     try:
         path.stat()

@@ -87,7 +87,7 @@ def check_torch_for_fsdp(version: str) -> None:
         reason = "a script that imports fully_shard, or calls job.mesh, needs {}.{}".format(
             *release_of(TESTED["torch"])
         )
-        raise NotElastic("torch", str(version), reason, f"pip install '{requirement('torch')}'")
+        raise NotElastic("torch", f"{version}", reason, f"pip install '{requirement('torch')}'")
 
 
 def installed(package: str) -> str | None:

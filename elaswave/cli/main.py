@@ -5,11 +5,8 @@ imported only when it is called, so that commands without torch start fast. `run
 before anything has been started, and another ElasWaveError if it can't be done.
 """
 
-import codecs
 import importlib
-import importlib.metadata
 import io
-import locale
 import os
 import sys
 from collections.abc import Sequence
@@ -19,6 +16,7 @@ from elaswave.base import linux
 from elaswave.base.plugins import LAB, lab_table
 from elaswave.base.processes import end_as_first_process
 from elaswave.base.spelling import did_you_mean
+from elaswave.base.version import VERSION
 from elaswave.errors import ConfigError, ElasWaveError
 
 COMMANDS = {
@@ -67,7 +65,7 @@ On several machines, or with a scheduler, start torchrun on each machine:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit status: 0 done, 1 failed, 2 wrong use, 130 interrupted."""
     if argv is None:
-        _ensure_utf8()
+        _escape_unwritable_characters()
         end_as_first_process()
     try:
         status = _dispatch(list(sys.argv[1:] if argv is None else argv))
@@ -87,14 +85,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     return status
 
 
-def _ensure_utf8() -> None:
-    """Restart in Python's UTF-8 mode if the locale isn't UTF-8. Child processes inherit that mode."""
-    if not sys.flags.utf8_mode and codecs.lookup(locale.getencoding()).name != "utf-8":
-        words = [sys.executable, "-X", "utf8", *sys.orig_argv[1:]]
-        os.execve(sys.executable, words, {**os.environ, "PYTHONUTF8": "1"})
+def _escape_unwritable_characters() -> None:
+    """Let the standard streams write characters that their encoding lacks."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # PYTHONIOENCODING may set one that lacks characters
+            stream.reconfigure(errors="backslashreplace")
 
 
 def _dispatch(words: list[str]) -> int:
@@ -103,7 +98,7 @@ def _dispatch(words: list[str]) -> int:
         print(usage())
         return 0 if words else EXIT_USAGE
     if words[0] in ("--version", "-V", "version"):
-        print(f"elaswave {importlib.metadata.version('elaswave')}")
+        print(f"elaswave {VERSION}")
         return 0
     name, *rest = words
     if name not in COMMANDS:

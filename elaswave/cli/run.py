@@ -41,6 +41,7 @@ ACCELERATOR_FILES = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "dav
 """Patterns for the device files of NVIDIA's, WSL's, AMD's, Intel's and other accelerator drivers."""
 UNKNOWN_COUNT = 10**9  # stands for numbers of steps and batches, which only the script knows
 OPTION_OF_SETTING = {"run.name": "name", "run.folder": "runs", "elasticity.spares": "spares"}
+OPTION_TYPES: dict[str, type] = {"name": str, "runs": Path, "spares": int}
 
 EPILOG = """\
 Any setting may stand before SCRIPT, as --section.key value, and wins over the
@@ -219,7 +220,7 @@ def _take_options_from_settings(arguments: argparse.Namespace, settings: Mapping
     for key, option in OPTION_OF_SETTING.items():
         if key not in settings:
             continue
-        value = {"name": str, "runs": Path, "spares": int}[option](settings[key])
+        value = OPTION_TYPES[option](settings[key])
         if getattr(arguments, option) not in (defaults.get_default(option), value):
             raise ConfigError(key, settings[key], f"is the same setting as --{option}; give one of them")
         setattr(arguments, option, value)

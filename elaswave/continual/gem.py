@@ -6,11 +6,11 @@ computed shard by shard.
 """
 
 from collections.abc import Mapping, Sequence
-from importlib import import_module
 
 import torch
 from torch import Tensor
 from torch.nn import functional
+lazy from scipy.optimize import nnls
 
 RIDGE = 1e-3  # added to the diagonal, as in the authors' code: the gradients of tasks may be linearly dependent
 
@@ -102,7 +102,7 @@ def nearest_multiples(gram: Tensor, products: Tensor, margin: float) -> Tensor:
     lower = torch.linalg.cholesky(matrix)
     slope_at_margin = products.double() + margin * matrix.sum(1)
     target = -torch.linalg.solve_triangular(lower, slope_at_margin[:, None], upper=False)[:, 0]
-    above_margin, _ = import_module("scipy.optimize").nnls(lower.T.numpy(), target.numpy())
+    above_margin, _ = nnls(lower.T.numpy(), target.numpy())
     return torch.from_numpy(above_margin + margin).to(products.dtype)
 
 

@@ -9,7 +9,6 @@ import re
 import sysconfig
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from importlib import import_module
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
@@ -18,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional
+lazy from scipy.special import stdtrit
 
 from elaswave.base.plugins import import_optional
 
@@ -238,7 +238,7 @@ def interval(values: Sequence[float]) -> Interval:
     Needs SciPy, which comes with scikit-learn.
     """
     n = len(values)
-    width = import_module("scipy.special").stdtrit(n - 1, 0.975) * stdev(values) / math.sqrt(n)
+    width = stdtrit(n - 1, 0.975) * stdev(values) / math.sqrt(n)
     return Interval(mean=fmean(values), half_width=float(width))
 
 

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, islice, pairwise
+from itertools import accumulate, batched, pairwise
 
 from markupsafe import Markup
 
@@ -272,7 +272,7 @@ def _losses(ledger: Ledger) -> list[tuple[float, float]]:
     """Return the finite losses as points of step and loss; of a long run fewer points, with every peak."""
     points = ((float(step), loss) for step, loss, _ in ledger.results() if loss is not None and math.isfinite(loss))
     kept = list[tuple[float, float]]()
-    while part := list(islice(points, PART_STEPS)):
+    for part in batched(points, PART_STEPS, strict=False):
         # Each part gets its share of about 4,800 points in all.
         kept += downsample(part, max(2, 4800 * len(part) // ledger.num_steps)) if ledger.compacted else part
     return kept

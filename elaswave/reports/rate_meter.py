@@ -4,7 +4,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import batched, pairwise
 from statistics import median
 from typing import NamedTuple
 
@@ -132,8 +132,7 @@ def downsample(points: Sequence[tuple[float, float]], points_max: int = 1200) ->
         return list(points)
     size = math.ceil(2 * len(points) / points_max)
     kept: list[tuple[float, float]] = []
-    for start in range(0, len(points), size):
-        stretch = points[start : start + size]
+    for stretch in batched(points, size, strict=False):
         ends = {min(stretch, key=lambda point: point[1]), max(stretch, key=lambda point: point[1])}
         kept.extend(sorted(ends))
     return kept

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import batched
 from statistics import fmean, median
 from typing import Any
 
@@ -344,7 +344,7 @@ def json_parts(report: RunReport, indent: int | None = None) -> Iterator[str]:
         yield f"{text}["
         entries = (result[column] for result in report.ledger.results())
         separator = ""
-        while part := list(islice(entries, steps.PART_STEPS)):
+        for part in batched(entries, steps.PART_STEPS, strict=False):
             finite = [None if type(entry) is float and not math.isfinite(entry) else entry for entry in part]
             yield separator + json.dumps(finite)[1:-1]
             separator = ", "

@@ -115,7 +115,7 @@ class NodeService:
         """Build the node's state machine; `seed_index` is that of the seed at which it listens, or None."""
         now = self.clock.monotonic()
         timeouts = self.timeouts
-        seeds = tuple((seed, int(port)) for seed, port in self.seeds)
+        seeds = tuple(self.seeds)
         return NodeCore(
             now=now,
             entry=NodeEntry(

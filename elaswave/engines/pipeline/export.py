@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+lazy from transformers.initialization import no_init_weights
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.log import log
@@ -186,7 +187,7 @@ def _load(kind: Any, named: Model, **options: Any) -> Any:
 
 def _empty_model(config: Any) -> Any:
     """Build a float32 causal language model with uninitialised weights, to be filled from a checkpoint."""
-    with import_module("transformers.initialization").no_init_weights():
+    with no_init_weights():
         model = import_transformers().AutoModelForCausalLM.from_config(config, dtype=torch.float32)
     model.tie_weights()
     return model

@@ -12,6 +12,7 @@ import re
 import shutil
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from itertools import batched
 from pathlib import Path
 from typing import IO, Any
 
@@ -177,8 +178,7 @@ def read_in_each(parent: Path, folder_name: re.Pattern[str], file_name: str) -> 
     with accessing(parent):
         folders = [remote / name for name in names_in(parent) if folder_name.fullmatch(name)]
         contents = {}
-        for first in range(0, len(folders), REQUESTS_AT_ONCE):
-            batch = folders[first : first + REQUESTS_AT_ONCE]
+        for batch in batched(folders, REQUESTS_AT_ONCE, strict=False):
             paths = [(folder / file_name).path for folder in batch]
             no_bounds = [None] * len(batch)  # open ranges; `cat` would read the names as glob patterns
             contents.update(

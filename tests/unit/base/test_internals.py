@@ -15,7 +15,7 @@ from support.private_names import OwnClasses, foreign_names, private_parts
 from elaswave.base import foreign_code, patches
 from elaswave.base.foreign_code import source_digest
 from elaswave.base.patches import PACKAGE, Patch, declared_patches
-from elaswave.base.releases import all_tested, install_advice, newest_tested
+from elaswave.base.releases import all_tested, install_advice, requirement
 from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.errors import ConfigError
 from elaswave.integrations.doctor.comparison import Row
@@ -296,22 +296,21 @@ def test_a_changed_method_is_accepted_once_the_doctor_has_proven_it(install, tmp
     assert OF_LIBRARY.problem() == patches.UNTESTED
 
 
-def test_a_name_may_move_to_a_base_and_is_needed_only_for_its_releases_and_class(install):
+def test_a_name_may_move_to_a_base_and_is_needed_only_for_its_class(install):
     install(LIBRARY)
-    patch = replace(OF_LIBRARY, reads=("library:Trainer._inherited",), since={"library:Other._new": (99, 0)})
-    assert patch.problem() is None
-    patch = replace(patch, since={"library:Other._new": (1, 0)})
+    assert replace(OF_LIBRARY, reads=("library:Trainer._inherited",)).problem() is None
+    patch = replace(OF_LIBRARY, reads=("library:Trainer._inherited", "library:Other._new"))
     del sys.modules["library"]
     assert "Other._new" in patch.for_classes({"Other"}).problem()
     assert "library" not in sys.modules, "a check may run in the middle of another import of that library"
     assert patch.for_classes({"Trainer"}).problem() is None
 
 
-@pytest.mark.parametrize("package", newest_tested())
+@pytest.mark.parametrize("package", sorted(all_tested().keys() - {"python"}))
 def test_the_advice_never_leaves_the_installed_release_in_place(package, monkeypatch):
-    newest = newest_tested()[package]
+    newest = all_tested()[package]
     for version, words in (
-        ("99.0", f"'{all_tested()[package].requirement(package)}'"),
+        ("99.0", f"'{requirement(package)}'"),
         (f"{newest}.post1", f"'{package}=={newest}'"),
         (newest, f"--force-reinstall --no-deps '{package}=={newest}'"),
     ):

@@ -19,8 +19,8 @@ LOOKS_INSIDE = re.compile(
     r"\b(_getframe|_current_frames|currentframe|walk_stack|settrace|setprofile|addaudithook|f_locals|meta_path|pythonapi"
     r"|get_objects|live_instances|get_referents|get_referrers|cell_contents|replace_everywhere|AfterImport|mock)\b"
 )
-SETTINGS = ("sys.argv", "sys.excepthook", "sys.last_value", "tempfile.tempdir", "os.environ", "torch.backends.")
-SETTINGS += ("torch.utils.deterministic.",)
+SETTINGS = ("sys.argv", "sys.excepthook", "sys.last_exc", "sys.last_value", "tempfile.tempdir", "os.environ")
+SETTINGS += ("torch.backends.", "torch.utils.deterministic.")
 """What Python and torch offer to be set."""
 OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-internals", "gpu-gate"}
 PARTS = {
@@ -102,7 +102,7 @@ def test_every_patch_has_a_name_of_its_own_and_is_checked():
 @pytest.mark.parametrize("target", ["torch:Tensor.gone", "torch.gone:Tensor", "torch.optim:*.gone"])
 def test_a_missing_target_is_one_error_with_the_release_to_install(target, monkeypatch):
     patch = replace(DECLARED[0][1], name="new", replaces=(target,), tested="torch")
-    with pytest.raises(ConfigError, match=r"has no torch\.\S*gone.* patch new needs; pip install 'torch>=2\.7,<"):
+    with pytest.raises(ConfigError, match=r"has no torch\.\S*gone.* patch new needs; pip install .*'torch==2"):
         patch.check()
     assert "new" not in patches.in_use
 
@@ -139,11 +139,6 @@ next(unfinished)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)
     assert done.stdout == "closed"
     assert done.stderr == ""
-
-
-def test_doctor_does_not_call_a_tested_torch_untested_because_it_lacks_fully_shard(monkeypatch):
-    monkeypatch.setattr(doctor, "installed", lambda package: package == "torch" and "2.7.0")
-    assert [finding.level for finding in doctor.patch_findings()] == ["ok"]
 
 
 def test_importing_elaswave_changes_nothing_outside_of_a_worker():

@@ -21,8 +21,8 @@ from elaswave.cli.main import main
 from elaswave.state.checkpoint.storage import Abilities
 
 GOOD = Machine(
-    python=(3, 11),
-    torch="2.13.0",
+    python="3.15.1",
+    torch="2.16.0",
     torch_problem=None,
     missing_torch_names=(),
     has_gloo=True,
@@ -70,9 +70,7 @@ def test_a_good_machine_has_nothing_to_mend():
 @pytest.mark.parametrize(
     ("what", "level", "bad"),
     [
-        ("python", Level.FAILURE, {"python": (3, 10)}),
-        ("python", Level.WARNING, {"python": (3, 16)}),
-        ("fully_shard", Level.WARNING, {"torch": "2.12.1+cu130"}),
+        ("torch", Level.WARNING, {"torch": "2.17.0+cu130"}),
         ("torch", Level.FAILURE, {"torch": None}),
         ("torch", Level.FAILURE, {"torch": None, "torch_problem": "libstdc++.so.6: cannot open shared object file"}),
         ("torch", Level.FAILURE, {"torch_problem": "install torch 2.7 or newer"}),
@@ -195,11 +193,6 @@ def test_a_port_in_use_is_found_and_a_folder_that_is_a_file(tmp_path: Path, caps
     told = json.loads(capsys.readouterr().out)
     assert told["ok"] is False
     assert [one["what"] for one in told["findings"] if one["level"] == "failure"] == [f"port {port}", "run folder"]
-
-
-def test_what_an_old_torch_rules_out_is_named():
-    findings = judge(replace(GOOD, torch="2.7.1", transformers="5.20.0"))
-    assert [finding.what for finding in findings if finding.remedy] == ["fully_shard", "transformers"]
 
 
 def test_a_disk_without_locks_is_named(tmp_path, monkeypatch):

@@ -180,7 +180,7 @@ def _table_rows(column_of: Callable[[str], TableColumn], column: str) -> Iterato
     if column == DEFAULT_COLUMNS[0] and column_of(PROMPT).exists() and column_of(COMPLETION).exists():
         pairs = zip(column_of(PROMPT).values(), column_of(COMPLETION).values(), strict=True)
         return ({PROMPT: prompt, COMPLETION: completion} for prompt, completion in pairs)
-    convert = int if contain_token_ids([column_of(column)]) else str
+    convert: type = int if contain_token_ids([column_of(column)]) else str
     return ({column: convert(value)} for value in column_of(column).values())
 
 

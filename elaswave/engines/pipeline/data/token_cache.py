@@ -88,7 +88,7 @@ def write_rows(stem: Path, rows: Iterable[tuple[np.ndarray, np.ndarray]]) -> Non
         start = 0
         for tokens, labels in rows:
             targets = np.flatnonzero(labels[1:] >= 0)  # the target of a position is the label of the next one
-            index.extend((start, len(tokens), targets[0] if len(targets) else -1, DOCUMENT_START in labels))
+            index.extend((start, len(tokens), int(targets[0]) if len(targets) else -1, DOCUMENT_START in labels))
             start += len(tokens)
             yield np.stack([tokens, labels], 1)
 

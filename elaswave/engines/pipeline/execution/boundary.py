@@ -17,6 +17,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 import torch
+from torch._C import _autograd
 
 from elaswave.base.grouping import grouped
 from elaswave.base.tensor_blocks import ALIGNMENT
@@ -265,8 +266,7 @@ def _is_read_only(x: torch.Tensor) -> bool:
 
     A copy of it is as good, and keeps a custom function's backward in the graph.
     """
-    autograd = torch._C._autograd
-    return x.requires_grad and x._is_view() and autograd._get_creation_meta(x) != autograd.CreationMeta.DEFAULT
+    return x.requires_grad and x._is_view() and _autograd._get_creation_meta(x) != _autograd.CreationMeta.DEFAULT
 
 
 def _common_base(overlapping: Sequence[torch.Tensor]) -> torch.Tensor:

@@ -1,5 +1,6 @@
 """Count what layers save for their backward pass, by running them on tensors without memory."""
 
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from itertools import chain
@@ -28,6 +29,8 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
     without_activations = [_sized_by_weights(layer, dtype, is_split=not config.training.compile) for layer in layers]
     traced = []
     results = dict[str, tuple[Any, int]]()  # by the shapes of a layer and its input, as most blocks are alike
+    log = logging.getLogger(FakeTensorMode.__module__)
+    log.addFilter(silence := lambda _: False)  # it prints the error of a layer that takes no tokens
     try:
         with FakeTensorMode(allow_non_fake_inputs=True):
             x = torch.zeros(config.training.micro_batch_size, config.model.sequence_length, dtype=torch.int64)
@@ -39,6 +42,8 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
                 traced.append(memory._replace(saved=saved, output=sum(part.nbytes for part in tensors_in(x))))
     except Exception:  # a user's layer may raise anything
         return without_activations
+    finally:
+        log.removeFilter(silence)
     return traced
 
 

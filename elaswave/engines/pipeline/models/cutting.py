@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
-from importlib import import_module
 from typing import Any, NamedTuple
 
 import torch
@@ -24,6 +23,7 @@ from torch.nn import functional
 from torch.utils._pytree import tree_flatten, tree_leaves
 from torch.utils.checkpoint import checkpoint
 from torch.utils.hooks import RemovableHandle
+lazy from transformers.modeling_outputs import MoeModelOutputWithPast
 
 from elaswave.base.formatting import counted
 from elaswave.config import Parallelism
@@ -242,7 +242,7 @@ class HiddenStates(nn.Module):
     """Replaces everything below the head: returns its argument in the form of that module's output."""
 
     def forward(self, *others: Any, inputs_embeds: torch.Tensor, **named: Any) -> Any:
-        return import_module("transformers.modeling_outputs").MoeModelOutputWithPast(last_hidden_state=inputs_embeds)
+        return MoeModelOutputWithPast(last_hidden_state=inputs_embeds)
 
 
 class Activations(NamedTuple):

@@ -96,7 +96,7 @@ def test_every_template_of_trl_trains_each_answer_and_no_question(tmp_path):
                 assert chat is CALLS, file.name
                 continue
             trained = "".join(text[start:stop] for start, stop in spans)
-            written = re.findall(r"Answer \d|Thought", text)
+            written = re.findall(r"Answer \d|Thought", text[text.index("Question 1") :])  # behind any system prompt
             assert re.findall(r"Answer \d|Thought|Question|Result", trained) == written, file.name
             stops = "|".join(map(re.escape, [*template.turns.final_words, "<|end|>"]))
             answers = sum(entry["role"] == "assistant" for entry in chat)
