@@ -22,7 +22,6 @@ from elaswave.base.patches import Patch
 from elaswave.base.user_code import behind_relays, is_user_code
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
-from elaswave.script.variables.stack import instruction_of
 
 WRAPPED_MODELS = Patch(
     name="wrapped-models",
@@ -64,7 +63,7 @@ class _ModuleOfWrapper:
         if model not in _wrapped:
             raise AttributeError(NAME)  # torch then looks among the submodules
         frame = behind_relays(sys._getframe(1), _is_forwarding)
-        if submodule is None and _reads_attribute(frame.f_code, instruction_of(frame)):
+        if submodule is None and _reads_attribute(frame.f_code, frame.f_lasti):
             return model
         if submodule is not None and is_user_code(frame.f_code.co_filename) and not _is_method(frame, type(model)):
             place = f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
