@@ -26,13 +26,17 @@ PEER_OBJECTS = Patch(
 )
 
 PLAIN = {
-    "builtins": ("set", "frozenset", "slice", "range", "complex", "bytes", "bytearray", "list", "dict", "int", "float"),
+    "builtins": (
+        *("set", "frozenset", "slice", "range", "complex", "bytes", "bytearray", "list", "dict", "frozendict"),
+        *("int", "float"),
+    ),
     "collections": ("OrderedDict", "defaultdict", "Counter", "deque"),
     "numpy": ("dtype", "ndarray"),
     "numpy.core.multiarray": ("_reconstruct", "scalar"),
     "numpy._core.multiarray": ("_reconstruct", "scalar"),
+    "numpy._core.numeric": ("_frombuffer",),
     "torch": ("Size", "device"),
-    "torch._utils": ("_rebuild_tensor_v2",),
+    "torch._utils": ("_rebuild_tensor_v2", "_rebuild_tensor_v3"),
     "torch.serialization": ("_get_layout",),
     "traceback": ("StackSummary", "FrameSummary"),  # a distributed checkpoint sends its errors
 }
@@ -71,8 +75,29 @@ def refusal_of(name: str) -> NotElastic:
     return NotElastic("an object", name, *REFUSAL)
 
 
-def _load_storage(data: bytes) -> Any:
-    return torch.load(io.BytesIO(data), weights_only=True)
+class _StorageUnpickler(pickle.Unpickler):
+    """Reads the pickles before a storage's bytes, with a dtype in place of the storage's class."""
+
+    def find_class(self, module: str, name: str, /) -> torch.dtype:
+        if module not in ("torch", "torch.storage") or not name.endswith("Storage"):
+            raise refusal_of(f"{module}.{name}")
+        return torch.uint8 if name == "UntypedStorage" else torch.serialization.StorageType(name).dtype
+
+    def persistent_load(self, description: Any, /) -> Any:
+        return description
+
+
+def _load_storage(data: bytes) -> torch.TypedStorage:
+    """Return the storage of a pickled tensor. It is in a format that `torch.load` reads only without restrictions."""
+    file = io.BytesIO(data)
+    _magic, _version, _system, description, _keys = (_StorageUnpickler(file).load() for _ in range(5))
+    _, dtype, _key, location, count, _view = description
+    content = file.read()[8:]  # after the count, which is repeated
+    if len(content) != count * dtype.itemsize:
+        raise pickle.UnpicklingError(f"a tensor of {count} elements of {dtype} has {len(content)} bytes")
+    storage = torch.UntypedStorage.from_buffer(content, dtype=torch.uint8) if content else torch.UntypedStorage()
+    restored = torch.serialization.default_restore_location(storage, location)
+    return torch.TypedStorage(wrap_storage=restored, dtype=dtype, _internal=True)
 
 
 def _is_allowed(definition: Any) -> bool:

@@ -32,6 +32,33 @@ def test_values_plans_and_errors_arrive(tmp_path):
     assert "missing" in str(received(dcp.CheckpointException("write", {0: _wrap_exception(caught.value)})))
 
 
+@pytest.mark.parametrize("dtype", [torch.bool, torch.int64, torch.float32, torch.complex64, torch.float8_e4m3fn])
+@pytest.mark.parametrize("size", [0, 6])
+def test_a_tensor_arrives_with_its_bits(dtype, size):
+    tensor = torch.arange(size).to(dtype).reshape(-1, 2).T
+    found = received(frozendict(tensor=tensor))["tensor"]
+    assert (found.dtype, found.shape, found.stride()) == (dtype, tensor.shape, tensor.stride())
+    assert found.untyped_storage().tolist() == tensor.untyped_storage().tolist()
+
+
+class Storage:
+    """Is pickled as a tensor's storage with these bytes."""
+
+    def __init__(self, data):
+        self.data = data
+
+    def __reduce__(self):
+        return torch.storage._load_from_bytes, (self.data,)
+
+
+def test_a_storage_that_is_cut_short_or_names_a_function_is_refused():
+    _, (data,) = torch.ones(2).untyped_storage().__reduce__()
+    with pytest.raises(pickle.UnpicklingError, match="has 7 bytes"):
+        received(Storage(data[:-1]))
+    with pytest.raises(NotElastic, match="would be unpickled"):
+        received(Storage(pickle.dumps(print)))
+
+
 def test_other_functions_and_classes_are_refused_unless_the_script_allows_them():
     for value in (print, dcp.FileSystemWriter, Namespace(rate=1)):
         with pytest.raises(NotElastic, match="would be unpickled"):
@@ -43,9 +70,8 @@ def test_other_functions_and_classes_are_refused_unless_the_script_allows_them()
 class Echo(dist.ProcessGroup):
     """A group of one worker."""
 
-    def allgather(self, outputs, inputs, *_):
-        outputs[0][0].copy_(inputs[0])
-        return completed_work(outputs[0])
+    def all_gather_single(self, output, tensor, *_):
+        return completed_work([output.copy_(tensor)])
 
 
 def test_the_group_of_a_sharded_job_unpickles_no_more(monkeypatch):
