@@ -74,10 +74,8 @@ def clones_of(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     are_scalars = [
         kind is torch.Tensor and not tensor.ndim for kind, tensor in zip(map(type, tensors), tensors, strict=True)
     ]
-    clone_each = partial(map, torch.Tensor.clone)
-    clone_all = getattr(torch, "_foreach_clone", clone_each)  # older releases lack it
     with torch.no_grad():
-        return map_either(are_scalars, tensors, clone_all, clone_each)
+        return map_either(are_scalars, tensors, torch._foreach_clone, partial(map, torch.Tensor.clone))
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:

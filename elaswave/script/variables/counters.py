@@ -30,8 +30,7 @@ def rest_of(counter: Any) -> range | None:
     """Return the numbers that a range's iterator has left, or None for a counter without an end."""
     if type(counter) is not RangeIterator:
         return None
-    _, (numbers,), index = counter.__reduce__()
-    return numbers[index:]
+    return counter.__reduce__()[1][0]
 
 
 def position_of(counter: Any) -> Position:
@@ -62,13 +61,9 @@ def move(counter: Any, position: Position, *, by_rest: bool) -> bool:
 def _advance(iterator: Any, rest: range, distance: int) -> bool:
     """Move a range's iterator by `distance` numbers, and return whether that has worked.
 
-    It also moves backward, for an inner loop. From Python 3.12 on, an iterator has forgotten the numbers that it has
-    yielded, so its fields are written directly.
+    It also moves backward, for an inner loop. An iterator has forgotten the numbers that it has yielded, so its fields
+    are written directly.
     """
-    index = iterator.__reduce__()[2]  # None from Python 3.12 on
-    if index is not None:
-        iterator.__setstate__(index + distance)
-        return index + distance >= 0
     fields = (ctypes.c_long * 3).from_address(id(iterator) + object.__basicsize__)
     if fields[:] != [rest.start, rest.step, len(rest)]:
         return False

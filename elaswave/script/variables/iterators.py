@@ -9,6 +9,7 @@ from typing import Any
 
 from elaswave.script.variables import objects
 from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SIMPLE_TYPES
+from elaswave.script.variables.operands import indices_in
 
 DEPTH_MAX = 8  # of iterators that take their items from each other
 
@@ -39,7 +40,7 @@ def position_of(thing: Any, depth: int = DEPTH_MAX) -> Any:
     if not depth or not is_iterator_type(kind):
         return id(thing)
     if kind is GeneratorType:
-        local_state = thing.gi_frame and thing.gi_frame.f_lasti
+        local_state = thing.gi_frame and thing.gi_frame.f_lasti, thing.gi_suspended and indices_in(thing)
         parts = gc.get_referents(thing) if thing.gi_suspended else []
     elif any(map(is_native_iterator_type, kind.__mro__)):
         local_state = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)

@@ -3,15 +3,13 @@
 A library relies on what it has set, so its object is copied and restored with its inner objects, or not at all.
 """
 
-import dis
 import sys
 from collections import deque
 from collections.abc import Collection
 from enum import Enum, auto
 from functools import cache
-from inspect import CO_GENERATOR, unwrap
-from itertools import pairwise
-from types import CodeType, FrameType, FunctionType, ModuleType, SimpleNamespace
+from inspect import CO_GENERATOR
+from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
 from elaswave.base.plugins import add_on
@@ -78,23 +76,10 @@ def runs_method_of(frame: FrameType, thing: Any) -> bool:
 
 @cache
 def attributes_set_by_libraries(kind: type) -> frozenset[str]:
-    """Return the attributes that a class's objects get from the methods of its bases in libraries, by their code."""
-    bases = (base for base in kind.__mro__ if not objects.is_of_script(module_of(base)))
-    methods = (unwrap(member) for base in bases for member in vars(base).values() if type(member) is FunctionType)
-    codes = (method.__code__ for method in methods if type(method) is FunctionType)
-    return frozenset(name for code in codes for name in _attributes_set_by(code))
-
-
-def _attributes_set_by(code: CodeType) -> list[str]:
-    """Return the names of the attributes that a method assigns on its first argument."""
-    first_argument = code.co_varnames[: min(1, code.co_argcount)]
-    return [
-        store.argval
-        for load, store in pairwise(step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG")
-        if store.opname == "STORE_ATTR" and load.opname != "LOAD_ATTR"
-        # From Python 3.13 on, one instruction may load two variables.
-        if (load.argval[-1:] if type(load.argval) is tuple else (load.argval,)) == first_argument
-    ]
+    """Return the attributes that a class's objects get from the methods of its bases in libraries."""
+    namespaces = (vars(base) for base in kind.__mro__ if not objects.is_of_script(module_of(base)))
+    tables = ("__static_attributes__", "__dataclass_fields__")
+    return frozenset(name for namespace in namespaces for table in tables for name in namespace.get(table, ()))
 
 
 @cache

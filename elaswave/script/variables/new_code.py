@@ -1,4 +1,4 @@
-"""Counts the instructions of the script that have run, from Python 3.12 on.
+"""Counts the instructions of the script that have run.
 
 Code that runs for the first time may change what no inspection sees, such as a variable deep in a library. Each
 instruction is reported once, and costs nothing afterwards.
@@ -7,6 +7,7 @@ instruction is reported once, and costs nothing afterwards.
 import atexit
 import sys
 from dataclasses import dataclass
+from sys import monitoring
 from types import CodeType
 from typing import Any
 
@@ -17,16 +18,12 @@ from elaswave.script.variables import objects
 NEW_CODE = Patch(
     name="new-code",
     reads=("sys:_getframe",),
-    reason=(
-        "From Python 3.12 on, `sys.monitoring` tells when code of the script runs for the first time; that step "
-        "isn't skipped."
-    ),
+    reason="`sys.monitoring` tells when code of the script runs for the first time; that step isn't skipped.",
     tested="python",
     switch="Any `elasticity.script_state` but `share`.",
 )
 
 TOOL_IDS = (4, 3)  # the ids of `sys.monitoring` that Python reserves for no kind of tool
-_monitoring: Any = getattr(sys, "monitoring", None)
 
 
 @dataclass(eq=False)
@@ -35,23 +32,23 @@ class _Counter:
     _tool: int | None = None
 
     def start(self) -> None:
-        """Register with `sys.monitoring` to see each function's first call; do nothing without it or a free tool id."""
-        if _monitoring is None or self._tool is not None:
+        """Register with `sys.monitoring` to see each function's first call; do nothing without a free tool id."""
+        if self._tool is not None:
             return
-        self._tool = next((tool for tool in TOOL_IDS if _monitoring.get_tool(tool) is None), None)
+        self._tool = next((tool for tool in TOOL_IDS if monitoring.get_tool(tool) is None), None)
         if self._tool is None:
             return
-        events = _monitoring.events
-        _monitoring.use_tool_id(self._tool, "elaswave")
-        _monitoring.register_callback(self._tool, events.PY_START, self._on_start)
-        _monitoring.register_callback(self._tool, events.INSTRUCTION, self._on_instruction)
-        _monitoring.set_events(self._tool, events.PY_START)
+        events = monitoring.events
+        monitoring.use_tool_id(self._tool, "elaswave")
+        monitoring.register_callback(self._tool, events.PY_START, self._on_start)
+        monitoring.register_callback(self._tool, events.INSTRUCTION, self._on_instruction)
+        monitoring.set_events(self._tool, events.PY_START)
         # Finalizers still run when Python has cleared the globals that the callback needs.
-        atexit.register(_monitoring.set_events, self._tool, events.NO_EVENTS)
+        atexit.register(monitoring.set_events, self._tool, events.NO_EVENTS)
 
     def watch(self, code: CodeType) -> None:
         if self._tool is not None:
-            _monitoring.set_local_events(self._tool, code, _monitoring.events.INSTRUCTION)
+            monitoring.set_local_events(self._tool, code, monitoring.events.INSTRUCTION)
 
     def _on_start(self, code: CodeType, _offset: int) -> Any:
         """Begin to count a function's instructions at its first call, if it is the script's own code."""
@@ -59,12 +56,12 @@ class _Counter:
         is_generated = code.co_filename.startswith("<")  # as by `dataclass` or `torch.compile`, in the script's module
         if type(module) is str and not is_generated and module in sys.modules and objects.is_of_script(module):
             self.watch(code)
-        return _monitoring.DISABLE
+        return monitoring.DISABLE
 
     def _on_instruction(self, _code: CodeType, _offset: int) -> Any:
         """Count an instruction that runs for the first time, and turn its event off."""
         self.num_instructions += 1
-        return _monitoring.DISABLE
+        return monitoring.DISABLE
 
 
 _counter = _Counter()
@@ -81,7 +78,7 @@ def start_counting() -> None:
 
 
 def num_instructions() -> int:
-    """Return how many of the script's instructions have run for the first time; always 0 before Python 3.12.
+    """Return how many of the script's instructions have run for the first time.
 
     A replay doesn't skip a step in which this number has grown.
     """

@@ -8,7 +8,6 @@ import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, suppress
-from ctypes import c_int, py_object, pythonapi
 from enum import Enum
 from functools import cache, lru_cache, partial
 from inspect import CO_OPTIMIZED
@@ -28,7 +27,7 @@ from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
 SCRIPT_VARIABLES = Patch(
     name="script-variables",
-    reads=("sys:_getframe", "types:FrameType.f_locals", "ctypes:pythonapi"),
+    reads=("sys:_getframe", "types:FrameType.f_locals"),
     reason=(
         "What the script holds outside of `job.keep` is compared, stored and sent to new workers, and put back after "
         "a batch that ran twice. This reads and sets the variables of running functions, and compares the "
@@ -170,11 +169,7 @@ def attributes_of(thing: Any) -> dict[str, Any]:
     if kind in CONTAINERS:
         return {}
     if kind is types.FrameType:
-        variables = thing.f_locals
-        attributes = dict(variables)
-        if thing.f_code.co_flags & CO_OPTIMIZED and sys.version_info < (3, 13):
-            variables.clear()  # a copy that the frame keeps, and with it old values
-        return attributes
+        return dict(thing.f_locals)
     if kind is types.MethodType:
         return {"__self__": thing.__self__}
     try:
@@ -202,11 +197,7 @@ def set_attribute(thing: Any, name: str, value: Any) -> None:
     """Set an attribute or variable that `attributes_of` reads. No property and no check of the object's class runs."""
     kind = type(thing)
     if kind is types.FrameType:
-        variables = thing.f_locals
-        variables[name] = value
-        if sys.version_info < (3, 13):
-            pythonapi.PyFrame_LocalsToFast(py_object(thing), c_int(0))
-            variables.clear()
+        thing.f_locals[name] = value
     elif kind is types.FunctionType and name in thing.__code__.co_freevars:
         thing.__closure__[thing.__code__.co_freevars.index(name)].cell_contents = value
     elif issubclass(kind, type):

@@ -1,23 +1,32 @@
 """Reads what a running function has on CPython's value stack, such as the iterators of its `for` statements.
 
-A wrong address would end the process, so nothing is read on a release whose frames are not known.
+A wrong address would end the process, so nothing is read in an interpreter whose frames are not known.
 """
 
 import ctypes
 import dis
 import sys
-from collections.abc import Iterator, Mapping
-from functools import cache, lru_cache, partial
-from types import CodeType, FrameType, FunctionType, MethodType
+from functools import cache, partial
+from types import CodeType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, NamedTuple
 
-KNOWN_RELEASES = (3, 11), (3, 12), (3, 13), (3, 14)
+KNOWN_RELEASE = 3, 15
 WORD_BYTES = ctypes.sizeof(ctypes.c_void_p)
-HEADER_WORDS_MAX = 12  # of a frame, before its variables
-TAG_BITS = 3  # of a reference on the stack, from Python 3.14 on
-_CALLS = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX"})
-_JUMPS = frozenset({*dis.hasjrel, *dis.hasjabs})
-_LAST_OF_BLOCK = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE")
+TAG_BITS = 3  # of a word on the stack; with both set, it is a number, such as the index of a `for` over a list
+OWNED_BY_INTERPRETER = 3  # the `owner` of the frame by which code in C enters Python code
+
+
+class _Frame(ctypes.Structure):
+    """CPython's `_PyInterpreterFrame`. Its variables follow, and then the values on its stack."""
+
+    _fields_ = (
+        ("code", ctypes.c_size_t),
+        ("previous", ctypes.c_size_t),
+        ("unread", ctypes.c_size_t * 6),
+        ("end_of_stack", ctypes.c_size_t),
+        ("return_offset", ctypes.c_uint16),
+        ("owner", ctypes.c_uint8),
+    )
 
 
 class Operands(NamedTuple):
@@ -27,131 +36,92 @@ class Operands(NamedTuple):
     values: list[Any]
 
 
-def instruction_of(frame: FrameType) -> int:
-    """Return the offset of the instruction that a frame is in.
-
-    Once Python 3.12 has specialized a loop over a generator, its frame points into the caches of the instruction.
-    """
-    offset = frame.f_lasti
-    while dis.opname[frame.f_code.co_code[offset]] == "CACHE":
-        offset -= 2  # the size of an instruction
-    return offset
+def operation_of(frame: FrameType) -> str:
+    """Return the name of the instruction that a frame is in."""
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]]
 
 
 def operands_of(frame: FrameType, callee: FrameType) -> Operands | None:
-    """Return the values on the stack of a frame of this thread that waits for `callee`.
+    """Return the values on the stack of a frame of this thread that waits for `callee` in a call, `for` or `yield from`.
 
     Returns None if they are unknown, or if code in C lies between the two frames that may have a state of its own, as
     `sum` has.
     """
-    code = frame.f_code
-    header_words = _header_words()
-    waiting = _waiting_instructions(code) if header_words else {}
-    if (offset := instruction_of(frame)) not in waiting:
+    if not _is_layout_known():
         return None
-    offset, is_call, depth = waiting[offset]
-    num_variables = len({*code.co_varnames, *code.co_cellvars}) + len(code.co_freevars)
-    addresses = _words_of(frame, header_words + num_variables, depth + 2 * is_call)
-    if is_call and not _calls_directly(addresses[depth:], _words_of(callee, 0, header_words)):
+    address = _address_of(frame)
+    above = _Frame.from_address(_Frame.from_address(_address_of(callee)).previous)
+    is_through_c = ctypes.addressof(above) != address
+    if is_through_c and (above.owner, above.previous) != (OWNED_BY_INTERPRETER, address):
         return None
-    return Operands(offset, [*map(_object_at, addresses[:depth])])
+    operation = operation_of(frame)
+    values = _stack_of(frame)
+    if operation in ("CALL", "CALL_KW", "CALL_FUNCTION_EX"):
+        if is_through_c:  # only then are the function and its arguments still on the stack
+            size = 1 - dis.stack_effect(dis.opmap[operation], _argument_of(frame.f_code, frame.f_lasti))
+            if len(values) < size or not _calls_directly(values[-size]):
+                return None
+            del values[-size:]
+    elif operation == "SEND":
+        del values[len(values) - is_through_c :]  # likewise the value that is sent
+    elif operation != "FOR_ITER":
+        return None
+    return Operands(frame.f_lasti, values)
 
 
-def _calls_directly(addresses: list[int], header_of_callee: list[int]) -> bool:
-    """Return whether a call on the stack goes to Python code or to `next`, with no other code in C between.
+def indices_in(generator: GeneratorType[Any, Any, Any]) -> list[int]:
+    """Return numbers that change when a generator advances in a list, tuple or string.
 
-    A call begins with two words. If both are set, they are a method and its object, which may have been freed.
+    Python makes no iterator for these, but keeps an index on the generator's stack, to which no reference leads.
     """
-    if all(addresses):
-        return addresses[0] in header_of_callee
-    function = _object_at(max(addresses))  # one word is NULL, and which one depends on the Python release
+    size = (generator.__sizeof__() - GeneratorType.__basicsize__) // WORD_BYTES
+    words = (ctypes.c_size_t * size).from_address(id(generator) + GeneratorType.__basicsize__)
+    return [word for word in words if word & TAG_BITS == TAG_BITS]
+
+
+def _argument_of(code: CodeType, offset: int) -> int:
+    """Return the argument of the instruction at an offset, with the higher bytes that those before it give."""
+    is_extended = dis.opname[code.co_code[offset - 2]] == "EXTENDED_ARG"
+    return code.co_code[offset + 1] | (_argument_of(code, offset - 2) << 8 if is_extended else 0)
+
+
+def _calls_directly(function: Any) -> bool:
+    """Return whether calling an object goes to Python code or to `next`, with no other code in C between."""
     while type(function) in (partial, MethodType):
         function = getattr(function, "func" if type(function) is partial else "__func__")
     calls = (vars(base)["__call__"] for base in type(function).__mro__ if "__call__" in vars(base))
     return function is next or FunctionType in (type(function), type(next(calls, None)))
 
 
-def _words_of(frame: FrameType, start: int, count: int) -> list[int]:
-    """Return `count` words of the interpreter's frame from word `start` on, without their tag bits.
-
-    A frame object has the address of the interpreter's frame as its second field.
-    """
-    address = ctypes.c_size_t.from_address(id(frame) + object.__basicsize__ + WORD_BYTES).value
-    return [word & ~TAG_BITS for word in (ctypes.c_size_t * count).from_address(address + start * WORD_BYTES)]
+def _address_of(frame: FrameType) -> int:
+    """Return the address of the interpreter's frame, which is the second field of a frame object."""
+    return ctypes.c_size_t.from_address(id(frame) + object.__basicsize__ + WORD_BYTES).value
 
 
-def _object_at(address: int) -> Any:
-    return ctypes.cast(address, ctypes.py_object).value if address else None
+def _stack_of(frame: FrameType) -> list[Any]:
+    """Return the values on a waiting frame's stack, with None for an empty place."""
+    code = frame.f_code
+    address = _address_of(frame)
+    num_variables = len({*code.co_varnames, *code.co_cellvars}) + len(code.co_freevars)
+    start = address + ctypes.sizeof(_Frame) + num_variables * WORD_BYTES
+    size = (_Frame.from_address(address).end_of_stack - start) // WORD_BYTES
+    return [*map(_value_of, (ctypes.c_ssize_t * size).from_address(start))]
+
+
+def _value_of(word: int) -> Any:
+    if word & TAG_BITS == TAG_BITS:
+        return word >> TAG_BITS.bit_length()
+    return ctypes.cast(word & ~TAG_BITS, ctypes.py_object).value if word & ~TAG_BITS else None
 
 
 @cache
-def _header_words() -> int:
-    """Return how many words the interpreter's frame has before its variables; 0 if frames can't be read."""
+def _is_layout_known() -> bool:
+    """Return whether this interpreter's frames are laid out as `_Frame` says."""
 
-    def find_first_variable(first: object) -> int:
-        words = _words_of(sys._getframe(), 0, HEADER_WORDS_MAX)
-        return words.index(id(first)) if id(first) in words else 0
+    def finds_itself(first: object) -> bool:
+        address = _address_of(sys._getframe())
+        words = _Frame.from_address(address).code, ctypes.c_size_t.from_address(address + ctypes.sizeof(_Frame)).value
+        return [word & ~TAG_BITS for word in words] == [id(sys._getframe().f_code), id(first)]
 
-    has_gil = "t" not in getattr(sys, "abiflags", "")
-    is_known = sys.implementation.name == "cpython" and sys.version_info[:2] in KNOWN_RELEASES and has_gil
-    return find_first_variable(object()) if is_known else 0
-
-
-class Waiting(NamedTuple):
-    """An instruction in which other code runs; `depth`: of the stack, without the operands of a call."""
-
-    offset: int
-    is_call: bool
-    depth: int
-
-
-@lru_cache(maxsize=64)
-def _waiting_instructions(code: CodeType) -> Mapping[int, Waiting]:
-    """Return, by offset, the instructions in which a function waits for other code: calls, `for` and `yield from`."""
-    instructions = [*dis.get_instructions(code)]
-    depths = _depths_of(code, instructions)
-    waiting: dict[int, Waiting] = {}
-    for index, instruction in enumerate(instructions):
-        offset = instruction.offset
-        if offset not in depths:
-            continue
-        if instruction.opname == "FOR_ITER":
-            waiting[offset] = Waiting(offset, False, depths[offset])
-        elif instruction.opname == "SEND":
-            waiting[offset] = Waiting(offset, False, depths[offset] - 1)
-        elif instruction.opname in _CALLS:
-            waiting[offset] = Waiting(
-                offset, True, depths[offset] + dis.stack_effect(instruction.opcode, instruction.arg, jump=False) - 1
-            )
-            if instructions[index - 1].opname == "PRECALL":  # Python 3.11 may call in either of the two
-                waiting[instructions[index - 1].offset] = waiting[offset]
-    return waiting
-
-
-def _depths_of(code: CodeType, instructions: list[dis.Instruction]) -> dict[int, int]:
-    """Return the depth of the stack before each instruction, by offset; empty if the depths conflict."""
-    indices = {instruction.offset: index for index, instruction in enumerate(instructions)}
-    first = next(instruction.offset for instruction in instructions if instruction.opname == "RESUME")
-    depths = {first: 0}
-    pending = [first]
-    for handler in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
-        depths[handler.target] = handler.depth + handler.lasti + 1  # the 1 is the exception
-        pending.append(handler.target)
-    while pending:
-        offset = pending.pop()
-        for target, effect in _successors(instructions, indices[offset]):
-            depth = depths[offset] + effect
-            if target not in depths:
-                pending.append(target)
-            if depths.setdefault(target, depth) != depth or not 0 <= depth <= code.co_stacksize:
-                return {}
-    return depths
-
-
-def _successors(instructions: list[dis.Instruction], index: int) -> Iterator[tuple[int, int]]:
-    """Yield the offset of each instruction that may follow this one, and by how much the stack has grown there."""
-    instruction = instructions[index]
-    if instruction.opcode in _JUMPS and instruction.opname != "END_ASYNC_FOR":  # whose target is only for debuggers
-        yield instruction.argval, dis.stack_effect(instruction.opcode, instruction.arg, jump=True)
-    if not instruction.opname.startswith(_LAST_OF_BLOCK) and index + 1 < len(instructions):
-        yield instructions[index + 1].offset, dis.stack_effect(instruction.opcode, instruction.arg, jump=False)
+    is_known = sys.implementation.name == "cpython" and sys.version_info[:2] == KNOWN_RELEASE
+    return is_known and not sys.abi_info.free_threaded and finds_itself(object())

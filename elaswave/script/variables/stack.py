@@ -8,7 +8,7 @@ steps:
 - within `for` over anything else that advances, such as a list, or over a range that differs between the ranks;
 - within a call that loops in C, such as `sum(map(...))`;
 - with a changing number in the same expression, as in `total += train(next(batches))`;
-- on Python 3.15, and on builds without the GIL.
+- on builds of Python without the GIL.
 """
 
 import dis
@@ -25,7 +25,7 @@ from elaswave.base.patches import Patch
 from elaswave.base.user_code import is_of_product, stack_from
 from elaswave.script.variables.counters import is_counter, rest_of
 from elaswave.script.variables.iterators import is_iterator_type
-from elaswave.script.variables.operands import instruction_of, operands_of
+from elaswave.script.variables.operands import operands_of
 
 LOOP_INSPECTION = Patch(
     name="loop-inspection",
@@ -59,7 +59,7 @@ def asking_place() -> CallSite:
     while frame is not None:
         module = frame.f_globals.get("__name__")
         if not is_of_product(module) and module != "contextlib":
-            call_site.append((frame.f_code, instruction_of(frame)))
+            call_site.append((frame.f_code, frame.f_lasti))
             if not frame.f_code.co_flags & inspect.CO_GENERATOR:
                 break
         frame = frame.f_back

@@ -27,6 +27,7 @@ from elaswave.base.user_code import is_of_product, module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.kinds import FRAMEWORKS, INERT, OF_PROCESS, has_native_state, is_named_in
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_script
+from elaswave.script.variables.operands import indices_in
 from elaswave.script.variables.undo import is_plain
 from elaswave.script.variables.values import UNKNOWN, Value, Values, has_state
 from elaswave.state import rng_resharding, states
@@ -340,7 +341,7 @@ def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
     if not any(module_of(base).startswith(READABLE_IN_MEMORY) for base in kind.__mro__[:-1]):
         return ("unseen", next(_unique_numbers)), []  # never equal to an earlier result, so it counts as changed
     fields = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
-    return fields, gc.get_referents(thing)
+    return (fields, indices_in(thing)) if kind is types.GeneratorType else fields, gc.get_referents(thing)
 
 
 def _checksum_of(array: np.ndarray) -> int:
@@ -371,14 +372,6 @@ def _process_state() -> Structure:
             torch.are_deterministic_algorithms_enabled(),
             torch.backends.cudnn.benchmark,
             torch.backends.mkldnn.enabled,
-            _matmul_precision(),
+            torch.backends.cuda.matmul.fp32_precision,
         ),
     }
-
-
-def _matmul_precision() -> Any:
-    """Return torch's precision for matrix products in float32.
-
-    From torch 2.9 on, the older call raises if the script has used the newer setting.
-    """
-    return getattr(torch.backends.cuda.matmul, "fp32_precision", None) or torch.get_float32_matmul_precision()

@@ -33,7 +33,7 @@ from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface.loops.generator_loops import why_it_counts
 from elaswave.script.variables.counters import count_of
 from elaswave.script.variables.iterators import is_native_iterator_type
-from elaswave.script.variables.operands import instruction_of
+from elaswave.script.variables.operands import operation_of
 from elaswave.script.variables.stack import SOURCES_MAX, CallSite, objects_around
 
 REPEATS_BATCHES = "but an elastic job repeats some batches, and that would be counted"
@@ -92,7 +92,7 @@ def asking_frames(frame: FrameType) -> list[FrameType]:
 def askers_of(frames: list[FrameType]) -> ConsumerFrames:
     """Return an identity of the frames that ask for a batch, by which a loop notices when other frames ask."""
     *generators, caller = frames
-    place = tuple((frame.f_code, instruction_of(frame)) for frame in frames[1:])
+    place = tuple((frame.f_code, frame.f_lasti) for frame in frames[1:])
     return ConsumerFrames(tuple(map(id, generators)), id(caller), place)
 
 
@@ -111,12 +111,12 @@ def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:
     `frames` are those of `asking_frames`: the generators that pass the batch on, and then the function with the loop.
     """
     *generators, caller = frames
-    if _operation_of(caller) != "FOR_ITER":
+    if operation_of(caller) != "FOR_ITER":
         return refusal_at(place_of(caller), TAKEN_BY_CALL)
-    if _is_comprehension(caller.f_code, instruction_of(caller)):
+    if _is_comprehension(caller.f_code, caller.f_lasti):
         return refusal_at(place_of(caller), "is a comprehension")
     for frame in generators[1:]:  # the first is the loader's own generator
-        operation = _operation_of(frame)
+        operation = operation_of(frame)
         if operation == "SEND" or is_of_product(frame.f_globals.get("__name__")):
             continue
         why = why_it_counts(frame.f_code, frame.f_lineno) if operation == "FOR_ITER" else f"it {TAKEN_BY_CALL}"
@@ -125,15 +125,11 @@ def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:
     return None
 
 
-def _operation_of(frame: FrameType) -> str:
-    return dis.opname[frame.f_code.co_code[instruction_of(frame)]]
-
-
 @lru_cache(maxsize=256)
 def loop_offsets(code: CodeType, offset: int) -> range:
     """Return the bytecode offsets of the loop whose `FOR_ITER` is at this offset.
 
-    From Python 3.12 on, the loop's exception handlers lie outside of that range.
+    The loop's exception handlers lie outside of that range.
     """
     start = offset
     while dis.opname[code.co_code[start - 2]] == "EXTENDED_ARG":  # an instruction has two bytes

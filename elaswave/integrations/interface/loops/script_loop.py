@@ -18,7 +18,6 @@ import sys
 import warnings
 from collections.abc import Collection
 from functools import cache
-from itertools import islice
 from types import CodeType, FrameType
 from typing import Any, ClassVar
 
@@ -28,6 +27,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.interface.loops import batch_route
 from elaswave.integrations.interface.loops.batch_route import IteratorChain
 from elaswave.script.variables.objects import frames_above
+from elaswave.script.variables.operands import operation_of
 from elaswave.script.variables.stack import CallSite
 
 SCRIPT_LOOP = Patch(
@@ -163,7 +163,7 @@ class ScriptLoop:
             if self._must_reenter or has_left or is_about_to_return:
                 self._must_reenter = True
                 try:
-                    # From 3.12 on, Python sets the variables that have no value yet to None, and warns of that.
+                    # Python sets the variables that have no value yet to None, and warns of that.
                     with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
                         frame.f_lineno = self._line  # type: ignore[misc]
                 except ValueError:
@@ -204,7 +204,7 @@ class ScriptLoop:
         """
         frame = self._frame
         is_running = any(other is frame for other in frames_above(0))
-        return is_running and (is_left_by_choice(frame) or dis.opname[frame.f_code.co_code[frame.f_lasti]] in LOOP_ENDS)
+        return is_running and (is_left_by_choice(frame) or operation_of(frame) in LOOP_ENDS)
 
     def on_generator_close(self) -> bool:
         """Note that the generator is being closed, and return whether the script will enter the loop again."""
@@ -217,9 +217,8 @@ class ScriptLoop:
 @cache
 def formats_result(code: CodeType, offset: int) -> bool:
     """Return whether the result of the call at this offset goes straight into an f-string."""
-    later = (instruction.opname for instruction in dis.get_instructions(code) if instruction.offset >= offset)
-    call, *following = islice(later, 3)
-    return following[call == "PRECALL"].startswith("FORMAT_")  # Python 3.11 may call in either of two instructions
+    later = (instruction.opname for instruction in dis.get_instructions(code) if instruction.offset > offset)
+    return next(later).startswith("FORMAT_")
 
 
 def takes_one_batch(frame: FrameType) -> bool:
@@ -236,7 +235,7 @@ def takes_one_batch(frame: FrameType) -> bool:
 def _is_next_of_iter(code: CodeType, offset: int) -> bool:
     """Return whether the instruction at this offset is the outer call of `next(iter(...))`.
 
-    This goes by positions in the source, which don't depend on the release of Python.
+    This goes by positions in the source.
     """
     earlier = (instruction for instruction in dis.get_instructions(code) if instruction.offset <= offset)
     spans = [(instruction, span) for instruction in earlier if (span := _span_of(instruction))]
@@ -267,9 +266,9 @@ def _offsets_that_return(code: CodeType) -> frozenset[int]:
     returning_line = None
     for instruction in reversed(list(dis.get_instructions(code))):
         line = instruction.positions and instruction.positions.lineno
-        if instruction.opname in ("RETURN_VALUE", "RETURN_CONST"):
+        if instruction.opname == "RETURN_VALUE":
             returning_line = line
-        elif line != returning_line or instruction.opcode in dis.hasjrel:
+        elif line != returning_line or instruction.opcode in dis.hasjump:
             returning_line = None
         if returning_line is not None:
             offsets.add(instruction.offset)

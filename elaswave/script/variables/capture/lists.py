@@ -29,7 +29,7 @@ def _has_ids(entries: list[Any], ids: array[int]) -> bool:
 
 def _is_layout_known() -> bool:
     """Return whether this interpreter's lists are laid out as `_has_ids_in_memory` expects, and it has a GIL."""
-    has_gil = "t" not in getattr(sys, "abiflags", "")
+    has_gil = not sys.abi_info.free_threaded
     has_three_fields = list.__basicsize__ == _ENTRIES_OFFSET + 2 * ID_BYTES
     return has_gil and has_three_fields and _has_ids_in_memory([sys, array], array("Q", [id(sys), id(array)]))
 

@@ -25,7 +25,7 @@ from elaswave.script.variables.library_objects import Verdict, verdict_on
 from elaswave.script.variables.objects import Roots, base_of
 from elaswave.state import rng_resharding, states
 
-IS_HEAP_TYPE = 1 << 9  # among the flags of a class
+IS_IMMUTABLE_TYPE = 1 << 8  # among the flags of a class; Python's own classes in C have it
 Address = tuple[Any, ...]  # a root, then names, positions, and tuples with the text of a key
 
 
@@ -431,7 +431,7 @@ def _local_class(module: str, name: str) -> type:
 
 def _new_object(kind: Any) -> Any:
     """Make an empty object of a class, without running the class's own `__new__` or `__init__`."""
-    base = next(base for base in kind.__mro__ if "__new__" in vars(base) and not base.__flags__ & IS_HEAP_TYPE)
+    base = next(base for base in kind.__mro__ if "__new__" in vars(base) and base.__flags__ & IS_IMMUTABLE_TYPE)
     thing = base.__new__(kind)
     if node_type_of(thing) is None:
         raise NotRestorableError

@@ -1,19 +1,14 @@
 """The iterators of running loops are found on the interpreter's stack, and set to where another process has them."""
 
-import argparse
 import contextlib
-import dis
 import functools
 import itertools
 import sys
-import threading
-from types import CodeType
 
 import pytest
 
-from elaswave.script.variables import counters, operands
+from elaswave.script.variables import counters, iterators, operands
 
-pytestmark = pytest.mark.skipif(sys.version_info[:2] not in operands.KNOWN_RELEASES, reason="nothing is read there")
 OFTEN = 300  # so that Python specializes the instructions
 
 
@@ -30,6 +25,16 @@ def endless_operands():
 
 class Source:
     take = __call__ = of_caller
+
+
+class Made:
+    def __init__(self):
+        own_frame = sys._getframe()
+        self.found = operands.operands_of(own_frame.f_back, own_frame)
+
+
+def passed_on(_, results):
+    return results
 
 
 def positions_in(found):
@@ -74,7 +79,7 @@ def test_a_generator_holds_what_it_passes_on():
         source = endless_operands()
         for found in itertools.islice(wrap(source), OFTEN):
             assert positions_in(found) == positions
-            assert found.values[len(positions) :] == [source]
+            assert found.values[-2:] == [source, None]
 
 
 def test_a_call_that_loops_in_c_is_refused():
@@ -83,19 +88,40 @@ def test_a_call_that_loops_in_c_is_refused():
         results += list(map(of_caller, range(2)))
         results.extend(map(of_caller, range(2)))
         results += sorted(itertools.islice(endless_operands(), 1))
+        results += passed_on(0, tuple(map(of_caller, range(2))))
+        results += passed_on(0, [*map(of_caller, range(2))])
+        results += passed_on(0, list(*[map(of_caller, range(2))]))
+        results += passed_on(0, sorted(map(of_caller, range(1)), key=id))
+        results += passed_on(0, [Made().found])
     assert {*results} == {None}
 
 
-def test_the_depth_of_the_stack_is_known_at_every_call():
-    """It is only if all ways to an instruction agree."""
+@pytest.mark.parametrize("items", [[7] * OFTEN, (7,) * OFTEN])
+def test_a_loop_over_a_sequence_has_its_index(items):
+    found = []
+    for _ in items:
+        found.append(of_caller().values[:2])  # noqa: PERF401
+    assert found == [[items, number + 1] for number in range(OFTEN)]
 
-    def codes_in(code):
-        return [code, *(inner for part in code.co_consts if type(part) is CodeType for inner in codes_in(part))]
 
-    for module in argparse, contextlib, threading:
-        for code in codes_in(module.__loader__.get_code(module.__name__)):
-            calls = {instruction.offset for instruction in dis.get_instructions(code) if instruction.opname == "CALL"}
-            assert calls <= operands._waiting_instructions(code).keys(), code
+def test_a_call_may_have_many_arguments():
+    call = compile(f"found = Source()({'0, ' * 300})", "<many>", "exec")
+    for _ in range(OFTEN):
+        exec(call, globals(), variables := {})
+        assert variables["found"].values == []
+
+
+@pytest.mark.parametrize("items", [[7] * OFTEN, (7,) * OFTEN, "a" * OFTEN, b"a" * OFTEN, range(OFTEN)])
+def test_a_generator_that_advances_in_a_sequence_has_another_position(items):
+    def passing():
+        yield from items
+
+    for generator in passing(), (None for _ in items):
+        for _ in items:
+            before = iterators.position_of(generator)
+            assert iterators.position_of(generator) == before
+            next(generator)
+            assert iterators.position_of(generator) != before
 
 
 @pytest.mark.parametrize("numbers", [range(10), range(3, 40, 4), range(5, -20, -3)])
