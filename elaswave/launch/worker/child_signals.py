@@ -4,19 +4,35 @@ Schedulers and terminals may signal all processes of a job at once, but the work
 they ignore a signal that the worker has got as well, and obey all others, such as that of `terminate()`.
 """
 
+import contextlib
 import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from functools import cache, partial
+from multiprocessing import forkserver
 from pathlib import Path
 from types import FrameType
 from typing import NamedTuple
 
 from elaswave.base import linux
 from elaswave.base.clock import SYSTEM
+from elaswave.base.patches import Patch
 
+LOADER_SERVER = Patch(
+    name="loader-server",
+    reads=("multiprocessing.forkserver:ForkServer._preload_modules",),
+    reason=(
+        "A signal to all processes of a job would end Python's fork server, and with it the loaders that a worker "
+        "needs to finish its step. This adds a module to those that the server imports."
+    ),
+    tested="python",
+    switch="Call `multiprocessing.set_forkserver_preload` after the job has begun.",
+)
+
+LOG_NAME = "elaswave-signals"  # of the memory file; the numbers of the handled signals follow
+SERVER_MODULE = f"{__package__}.loader_server"
 SAME_SIGNAL_S = 0.2  # a signal to all processes reaches them within this time
 POLL_S = 0.01
 LINGER_S = 60.0  # after such a signal a process of the script ends by itself, if the worker has not ended it by then
@@ -31,18 +47,19 @@ _worker_log = SignalLog()
 _ignored_counts: dict[int, int] = {}  # how many signals this process has ignored, by number
 
 
-def record_signals(numbers: Iterable[int]) -> Callable[[], None]:
+def record_signals(numbers: Collection[int]) -> Callable[[], None]:
     """Begin to log this worker's signals to a memory file, and return a function that ends this.
 
     Its child processes read the log, to ignore a signal among `numbers` that was sent to the whole job.
     """
     global _worker_log
-    descriptor = linux.memfd_create("elaswave-signals")
+    descriptor = linux.memfd_create(" ".join([LOG_NAME, *map(str, numbers)]))
     os.set_blocking(descriptor, False)
     previous = signal.set_wakeup_fd(descriptor, warn_on_full_buffer=False)  # written at once, even if Python is busy
     if previous >= 0:
         signal.set_wakeup_fd(previous)  # the script's event loop needs its own descriptor, so restore it
     _register_fork_handler()
+    _extend_to_fork_server()
     _worker_log = SignalLog(f"/proc/{os.getpid()}/fd/{descriptor}", tuple(numbers))
 
     def stop_recording() -> None:
@@ -59,6 +76,23 @@ def record_signals(numbers: Iterable[int]) -> Callable[[], None]:
 def worker_signal_log() -> SignalLog:
     """Return the signal log that a process which this one starts must pass to `ignore_signals_shared_with`."""
     return _worker_log
+
+
+def signal_log_of(pid: int) -> SignalLog:
+    """Return the signal log of another process; an empty one if it has none."""
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(OSError):  # it has closed the descriptor meanwhile
+            name, *numbers = os.readlink(path).removesuffix(" (deleted)").split(" ")
+            if name == f"/memfd:{LOG_NAME}":
+                return SignalLog(str(path), tuple(map(int, numbers)))
+    return SignalLog()
+
+
+def _extend_to_fork_server() -> None:
+    """Have the fork server of `multiprocessing` ignore the worker's signals, too, unless it is running already."""
+    LOADER_SERVER.check()
+    server = forkserver._forkserver  # type: ignore[attr-defined]
+    server._preload_modules = [*dict.fromkeys([*server._preload_modules, SERVER_MODULE])]
 
 
 @cache

@@ -1,14 +1,17 @@
 """Loads a worker's next batches in advance, in the processes of a DataLoader with the script's settings."""
 
+import multiprocessing
 import os
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
+from multiprocessing.process import BaseProcess
 from typing import Any
 
 from torch.utils.data import DataLoader
 
-from elaswave.launch.bootstrap import die_with_parent
+from elaswave.launch.bootstrap import EXIT_ORPHAN, die_with_parent
 from elaswave.launch.worker import child_signals
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.state.numerics.threads import are_flushed, flush
@@ -18,7 +21,7 @@ Upcoming = Callable[[BatchPosition], Iterator[BatchPosition]]
 
 
 class LoaderProcessInit:
-    """Initialises a loader process, and ties it to its worker: it has inherited sockets, so it must not outlive it."""
+    """Initialises a loader process, and ties it to its worker, so that it doesn't outlive it."""
 
     def __init__(self, script_init: Callable[[int], None] | None) -> None:
         """Build a DataLoader's `worker_init_fn`: keep the script's own, and what loader processes must inherit."""
@@ -28,14 +31,21 @@ class LoaderProcessInit:
         self._signal_log = child_signals.worker_signal_log()
 
     def __call__(self, number: int) -> None:
-        """Set up a DataLoader process: make it die with its parent, and then call the script's `worker_init_fn`."""
+        """Set up a DataLoader process: make it die with its worker, and then call the script's `worker_init_fn`."""
         die_with_parent(self._worker_pid)
+        if os.getppid() != self._worker_pid:  # the parent is a fork server, which lives as long as its children do
+            threading.Thread(target=_exit_after, args=[multiprocessing.parent_process()], daemon=True).start()
         # torch has replaced the handler of SIGTERM
         child_signals.ignore_signals_shared_with(self._signal_log, is_of_loader=True)
         if self._flushes_denormals:  # a process that is no fork has not inherited it
             flush(True)
         if self._script_init is not None:
             self._script_init(number)
+
+
+def _exit_after(worker: BaseProcess) -> None:
+    worker.join()
+    os._exit(EXIT_ORPHAN)
 
 
 class Prefetcher:

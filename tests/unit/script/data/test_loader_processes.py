@@ -1,6 +1,9 @@
 """The processes of a script's loader end with the loop that needs them: nobody waits for them later."""
 
 import gc
+import signal
+import subprocess
+import sys
 from multiprocessing import active_children
 
 import pytest
@@ -9,6 +12,9 @@ from support.alone import joined
 from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import DataLoader
+
+from elaswave.base import processes
+from elaswave.launch.worker import child_signals
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 stateful = Lazy("torchdata.stateful_dataloader")
@@ -56,3 +62,38 @@ def test_loops_and_evaluations_leave_no_process(kind, leaves):
             evaluation = job.share(LOADERS["map"]())
             assert [(evaluation.batch_number, len(y)) for _, y in evaluation] == [*enumerate([4] * 6)]
             assert active_children() == []
+
+
+WORKER = """
+import os, signal
+from torch.utils.data import DataLoader
+from elaswave.launch.worker import notices
+from elaswave.launch.worker.status import this_worker
+from elaswave.script.data.prefetching import LoaderProcessInit
+
+def parents(_):
+    return os.getppid(), os.getpid()
+
+if __name__ == "__main__":
+    notices.leave_at_notice(lambda number: None)
+    this_worker.epoch = 1
+    batches = iter(DataLoader(range(99), num_workers=1, collate_fn=parents, worker_init_fn=LoaderProcessInit(None)))
+    pids = next(batches)
+    for pid in (*pids, os.getpid()):
+        os.kill(pid, signal.SIGTERM)
+    assert {next(batches) for _ in range(50)} == {pids}
+    print(*pids, flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_those_of_a_fork_server_outlast_a_signal_to_all_but_not_their_worker(tmp_path):
+    (tmp_path / "script.py").write_text(WORKER)
+    command = [sys.executable, tmp_path / "script.py"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True) as worker:
+        try:
+            shown, errors = worker.communicate(timeout=child_signals.LINGER_S)  # the pipes end with the last process
+        finally:
+            processes.kill_session(worker.pid)
+    assert worker.returncode == -signal.SIGKILL, errors
+    assert len({worker.pid, *map(int, shown.split())}) == 3, errors

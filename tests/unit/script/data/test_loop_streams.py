@@ -2,8 +2,10 @@
 
 import pickle
 from contextlib import nullcontext
+from functools import partial
 from itertools import accumulate, chain, pairwise, zip_longest
 
+import numpy as np
 import pytest
 import torch
 from support.alone import joined
@@ -216,21 +218,22 @@ def test_each_rank_gets_the_batches_of_accelerates_loader_also_from_any_bookmark
 
 class Noise:
     def __init__(self):
-        self.generator = torch.Generator().manual_seed(0)
+        self.generator = np.random.default_rng(0)  # torch can't send its own kind to a loader's process
 
     def __call__(self, rows):
-        return default_collate(rows) | {"c": torch.rand(2, generator=self.generator)}
+        return default_collate(rows) | {"c": self.generator.random(2)}
+
+
+def noted(path, row):
+    with path.open("a") as file:
+        file.write(".")
+    return row
 
 
 @pytest.mark.parametrize(("processes", "is_batched"), [(0, False), (0, True), (2, False), slow(2, True)])
 def test_a_framework_resumes_near_its_place_with_the_same_draws(processes, is_batched, tmp_path):
-    def note(row):
-        with (tmp_path / "read").open("a") as file:
-            file.write(".")
-        return row
-
     def loader():
-        stream = in_files(200, 20, 200).map(note)
+        stream = in_files(200, 20, 200).map(partial(noted, tmp_path / "read"))
         stream = stream.map(many_noisy, batched=True, batch_size=3) if is_batched else stream.map(noisy)
         return DataLoader(stream, 2, num_workers=processes, collate_fn=Noise())
 
