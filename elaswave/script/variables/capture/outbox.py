@@ -37,6 +37,9 @@ class Outbox:
         self._copies: list[DeviceCopy] = []
         self._growth_max = 0  # an upper bound on the bytes that the pending changes add to the committed values
         self._commits = 0
+        self._captures = 0
+        # By path and position, how many captures preceded the last change of an entry whose path was pending already.
+        self._changed_after: dict[str, dict[int, int]] = {}
         self._confirmed: dict[str, Change | None] = {}  # what was pending before the last commit
 
     def take(self, scan: Scan) -> None:
@@ -54,6 +57,8 @@ class Outbox:
         `too_large` has the changed paths that aren't copied, each with whether its value lasts beyond a step.
         """
         for path, change in changes.items():
+            if change is not None and change.entries and path in self.pending:
+                self._changed_after.setdefault(path, {}).update(dict.fromkeys(change.entries, self._captures))
             if change is not None or path in self.pending or path in self.committed.records:
                 self.pending[path] = _merged(self.pending.get(path), change)
         if self.left_out or too_large:
@@ -95,7 +100,8 @@ class Outbox:
 
     def capture(self) -> Capture:
         """Return a snapshot of the changes that wait to be sent; they stay pending until `confirm`."""
-        return Capture(dict(self.pending), [*self.left_out], self._copies, self._commits)
+        self._captures += 1
+        return Capture(dict(self.pending), [*self.left_out], self._copies, self._commits, self._captures - 1)
 
     def confirm(self, capture: Capture) -> None:
         """Remove the changes in `capture` from the queue of unsent ones, as the other workers have received them."""
@@ -109,10 +115,18 @@ class Outbox:
             if path not in self.pending:
                 continue
             change = self.pending[path]
+            # An entry that has changed back stays pending: a capture in between, with its other value, may yet arrive.
+            counts = self._changed_after.pop(path, {})
+            if later := {index: count for index, count in counts.items() if count > capture.number}:
+                self._changed_after[path] = later
             if change is sent:
                 del self.pending[path]
             elif change is not None and sent is not None and sent.entries:
-                entries = {index: text for index, text in change.entries.items() if sent.entries.get(index) != text}
+                entries = {
+                    index: text
+                    for index, text in change.entries.items()
+                    if index in later or sent.entries.get(index) != text
+                }
                 self.pending[path] = change._replace(entries=entries)
         self._growth_max = sum(change.size for change in self.pending.values() if change is not None)
 

@@ -141,7 +141,7 @@ class Change(NamedTuple):
     is_lasting: bool
     head: str
     length: int = 0
-    entries: Mapping[int, str] = {}
+    entries: Mapping[int, str] = frozendict()
     data: bytes | Staged = b""
 
     @property
@@ -193,6 +193,7 @@ class Capture:
     left_out: Collection[str]
     copies: Sequence[DeviceCopy]
     commits: int  # how many there were before it
+    number: int  # how many captures there were before it
 
     @property
     def paths(self) -> Collection[str]:
