@@ -28,7 +28,7 @@ FOLDER = "once"  # in the run folder; it has a folder for each span of steps
 SPAN_NAME = re.compile(r"(\d{1,18})-(\d{1,18})")
 RESULT_BYTES_MAX = 1 << 30
 SKELETON = "skeleton"  # the entry of a file that has all but the tensors, as JSON
-MISSING = object()  # a result may be None
+MISSING = sentinel("MISSING")  # a result may be None
 
 
 class Span(NamedTuple):

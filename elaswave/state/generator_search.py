@@ -7,12 +7,13 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, LazyImportType, ModuleType, NoneType
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
+from elaswave.base.lazy_imports import without_import
 from elaswave.base.patches import Patch
 from elaswave.base.user_code import is_of_product, is_user_code, module_of
 from elaswave.state.rng_resharding import GENERATOR_TYPES
@@ -30,7 +31,7 @@ GENERATOR_SEARCH = Patch(
     ),
 )
 
-LEAVES = (str, bytes, int, float, type(None), torch.Tensor, np.ndarray, np.generic, CodeType, ModuleType)
+LEAVES = (str, bytes, int, float, NoneType, torch.Tensor, np.ndarray, np.generic, CodeType, ModuleType, LazyImportType)
 ENTRIES_MAX = 256  # a longer container is taken to hold samples, unless one of so many entries leads to a generator
 OBJECTS_MAX = 200_000  # at most so many objects are looked into, the nearest first
 
@@ -78,8 +79,8 @@ def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 def _entries(thing: Any, limit: int) -> list[tuple[str | int, Any]]:
     """Return the first entries of a container with their keys, without running code of its class."""
     kind = type(thing)
-    if issubclass(kind, dict):
-        items = [*islice(dict.items(thing), limit)]
+    if issubclass(kind, dict | frozendict):
+        items = [*islice((dict if issubclass(kind, dict) else frozendict).items(thing), limit)]
         return [(key if type(key) is str else number, value) for number, (key, value) in enumerate(items)]
     for base in (list, tuple, deque, set, frozenset):
         if issubclass(kind, base):
@@ -100,7 +101,7 @@ def _parts(thing: Any) -> Iterator[tuple[str | int, Any]]:
         with suppress(Exception):  # it has no attributes, or is a proxy that asks another object for them
             yield from [*object.__getattribute__(thing, "__dict__").items()]
         yield "class", kind
-        if not issubclass(kind, (dict, list, tuple, deque, set, frozenset)):
+        if not issubclass(kind, (dict, frozendict, list, tuple, deque, set, frozenset)):
             yield from enumerate(gc.get_referents(thing))  # slots, and what methods, partials and iterators hold
 
 
@@ -147,7 +148,7 @@ def named_by(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[tuple[str
     while queue:
         prefix, variables = queue.popleft()
         for name in filter(variables.__contains__, names):
-            value = variables[name]
+            value = without_import(variables[name])
             if not issubclass(type(value), ModuleType):
                 yield prefix + name, value
             elif id(inner := object.__getattribute__(value, "__dict__")) not in seen:

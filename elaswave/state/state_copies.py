@@ -34,6 +34,8 @@ def replace_tensors(state: Any, replace: ReplaceAll) -> Any:
         return replaced
     if type(state) in (list, tuple):
         return type(state)(_replace_in_all([*state], replace))
+    if type(state) is frozendict:
+        return frozendict(replace_tensors(dict(state), replace))
     if not isinstance(state, dict):
         return copy.deepcopy(state)
     copied = copy.copy(state)

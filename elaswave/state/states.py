@@ -3,13 +3,14 @@
 import base64
 import copy
 import json
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from enum import Enum
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from pathlib import PosixPath
+from string.templatelib import Interpolation, Template
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +18,7 @@ import torch
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device
+from elaswave.base.lazy_imports import module_named
 from elaswave.communicator import reports, tree
 from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Spans
@@ -51,13 +53,50 @@ def _dtype(descr: Any) -> np.dtype:
 
 
 def _build_enum_member(module: str, path: str, name: str) -> Enum:
-    """Return a member of an enumeration that this process has imported; nothing is imported for a state."""
-    enum_class: Any = sys.modules.get(module)
+    """Return a member of an enumeration that this process has imported, or would import when it is used."""
+    enum_class: Any = module_named(module)
     for part in path.split("."):
         enum_class = getattr(enum_class, part, None)
     if not (isinstance(enum_class, type) and issubclass(enum_class, Enum)):
         raise ConfigError("job.keep", f"{module}.{path}", "is an enumeration in the state, which this script lacks")
     return enum_class[name]
+
+
+def _find_sentinel(module: str, name: str) -> sentinel | None:
+    """Return the only sentinel of this name among the variables of its module and of that module's classes."""
+    variables = [*getattr(module_named(module), "__dict__", {}).values()]
+    attributes = [part for value in variables if issubclass(type(value), type) for part in [*vars(value).values()]]
+    sentinels = {value for value in (*variables, *attributes) if type(value) is sentinel}
+    matches = [value for value in sentinels if (value.__module__, value.__name__) == (module, name)]
+    return matches[0] if len(matches) == 1 else None
+
+
+@lru_cache(maxsize=256)
+def _is_known_by_name(value: sentinel) -> bool:
+    return _find_sentinel(value.__module__, value.__name__) is value
+
+
+def _sentinel_parts(value: sentinel) -> list[Any]:
+    if not _is_known_by_name(value):
+        raise TypeError("a sentinel that no variable of its module names")
+    return [value.__module__, value.__name__]
+
+
+def _build_sentinel(module: str, name: str) -> sentinel:
+    if (value := _find_sentinel(module, name)) is None:
+        raise ConfigError("job.keep", f"{module}.{name}", "is a sentinel in the state, which this script lacks")
+    return value
+
+
+def _template_parts(template: Template) -> list[Any]:
+    return [
+        part if isinstance(part, str) else [part.value, part.expression, part.conversion, part.format_spec]
+        for part in template
+    ]
+
+
+def _build_template(*parts: Any) -> Template:
+    return Template(*(part if isinstance(part, str) else Interpolation(*part) for part in parts))
 
 
 def _sparse_parts(tensor: torch.Tensor) -> list[Any]:
@@ -99,6 +138,9 @@ CODECS = {
     "bytearray": Codec(bytearray, lambda value: [value.hex()], bytearray.fromhex),
     "set": Codec(set, lambda value: [list(value)], set),
     "frozenset": Codec(frozenset, lambda value: [list(value)], frozenset),
+    "frozendict": Codec(frozendict, lambda value: [dict(value)], frozendict),
+    "sentinel": Codec(sentinel, _sentinel_parts, _build_sentinel),
+    "template": Codec(Template, _template_parts, _build_template),
     "deque": Codec(deque, lambda value: [list(value), value.maxlen], deque),
     "size": Codec(torch.Size, lambda value: [list(value)], torch.Size, is_immutable=True),
     "dtype": Codec(
@@ -136,7 +178,13 @@ def is_immutable(value: Any) -> bool:
     kind = type(value)
     if kind in IMMUTABLE_TYPES or issubclass(kind, _IMMUTABLE_BASES):
         return True
-    return kind is tuple and all(map(is_immutable, value))
+    if kind is tuple:
+        return all(map(is_immutable, value))
+    if kind is frozendict:
+        return all(map(is_immutable, value.items()))
+    if kind is Template:
+        return is_immutable(value.values)
+    return kind is sentinel and _is_known_by_name(value)
 
 
 def storable(value: Any, name: str = "state") -> Any:
@@ -276,7 +324,7 @@ def _tensors_in(skeleton: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tup
 
 
 def _buffers_for(
-    skeleton: Any, reusable: Mapping[str, torch.Tensor] = {}, device: torch.device = CPU
+    skeleton: Any, reusable: Mapping[str, torch.Tensor] = frozendict(), device: torch.device = CPU
 ) -> list[tuple[torch.Tensor, bool]]:
     """Return a buffer for each tensor of a packed value, and whether that tensor was on a device.
 

@@ -47,8 +47,6 @@ STEPS = 'job.steps(loader, batches_per_step=int(os.environ.get("BATCHES", 1)), s
 FIRST = 1  # steps that a resumed run replays: the first alone,
 ONCE = FIRST + INSPECTED_EVERY  # also those between the two inspections around step 10,
 ALL = RESUMED_STEP  # or all
-SEES_NEW_CODE = sys.version_info >= (3, 12)
-NEW_BRANCH = ONCE if SEES_NEW_CODE else FIRST
 
 
 class Case(NamedTuple):
@@ -93,9 +91,7 @@ CASES = {
     "next_in_while": by_next(FIRST, "k = 0\nwhile k < 40: step = next(steps); yield k, step; k += 1"),
     "counter": Case(FIRST, "k += 1; f = 1 + k / 100", "k = 0"),
     "back_to_start": Case(FIRST, "k = (k + 1) % 14; f = 1 + k / 100", "k = 0"),
-    "previous_step": Case(
-        INSPECTED_EVERY if SEES_NEW_CODE else FIRST, "last = step", "last = None", "if last: f = 1 + last['loss']"
-    ),
+    "previous_step": Case(INSPECTED_EVERY, "last = step", "last = None", "if last: f = 1 + last['loss']"),
     "closure": Case(
         FIRST, BY_CALL, "def make():\n k = 0\n def up():\n  nonlocal k\n  k += 1\n  return k\n return up\nup = make()"
     ),
@@ -116,9 +112,9 @@ CASES = {
     "own_generators": Case(
         FIRST, "f = 1 + g.random() + r.random()", "g = np.random.default_rng(0); r = random.Random(0)"
     ),
-    "swap": Case(NEW_BRANCH, "if n == 10: p, q = q, p\nf = p[0]", "p, q = [1.0], [2.0]"),
+    "swap": Case(ONCE, "if n == 10: p, q = q, p\nf = p[0]", "p, q = [1.0], [2.0]"),
     "averaged_model": Case(
-        NEW_BRANCH,
+        ONCE,
         "if n > 9: c.update_parameters(model)\nf = 1 + float(c(x[:4]).detach().mean())",
         "c = torch.optim.swa_utils.AveragedModel(model)",
     ),
@@ -129,7 +125,7 @@ CASES = {
     ),
     "counter_object": Case(FIRST, "c[n % 3] += 1; f = 1 + c[0] / 100", "c = collections.Counter()"),
     "large_array": Case(FIRST, "c[n * 7 + 1] += 1; f = float(c.sum() - 199_900) / 100", "c = np.ones(200_000)"),
-    "eval_mode": Case(NEW_BRANCH, "if n == 10: model.eval()", "model[1] = nn.Dropout(0.3)"),
+    "eval_mode": Case(ONCE, "if n == 10: model.eval()", "model[1] = nn.Dropout(0.3)"),
     "bar_for_each_evaluation": Case(FIRST, "for k in (bar := tqdm(range(2), file=sink)): f += k / 100", SILENT_BAR),
     "table_that_is_read": Case(FIRST, "f = 1 + c['w'][n] + c.iloc[n].w + c.loc[n, 'w'] + len(c.name[n]) / 9", TABLE),
     "web_of_objects_with_locks": Case(
@@ -139,7 +135,24 @@ CASES = {
     ),
     "mapped_file": Case(FIRST, "f = 1 + c[n] / 300", "import mmap\nc = mmap.mmap(-1, 1 << 30)"),
     "compiled_model": Case(FIRST, setup="model = torch.compile(model, backend='eager')"),
+    "frozendict": Case(FIRST, "c = c | {'k': c['k'] + 1}; f = 1 + c['k'] / 100", "c = frozendict(k=0)"),
+    "frozendict_of_objects": Case(
+        FIRST,
+        "c['seen'].append(n); c = c | {'k': n, 'w': model[0].bias.detach().clone()}\n"
+        "f = 1 + (c['k'] + len(c['seen'])) / 100 + float(c['w'].sum())",
+        "c = frozendict(seen=[], k=0, w=torch.zeros(16))",
+    ),
+    "sentinel": Case(FIRST, "c = (n, OFF)[n % 7 == 0]; f = 1 + (c is OFF)", "OFF, c = sentinel('OFF'), 0"),
+    "template": Case(FIRST, "c = t'{n:3} steps'; f = 1 + c.values[0] / 100", "c, constant = t'', t'{kept}'"),
+    "annotations_and_generics": Case(
+        FIRST,
+        "c.add(n); k: Absent = c.total; f = 1 + k / 1000",
+        "type Pair[T] = tuple[T, Absent]\nlevel: Absent = 0\nclass Sum[T: Absent]:\n total: Absent = 0\n"
+        " def add[U](self, value: Pair[U]) -> Absent: self.total += value\nc = Sum[int]()",
+    ),
+    "unused_lazy_imports": Case(FIRST, setup="lazy import absent\nlazy from absent.module import function"),
     # -- something is made once
+    "lazy_import": Case(ONCE, "if n == 10: f = hsv_to_rgb(0, 0, 2)[0]", "lazy from colorsys import hsv_to_rgb"),
     "table_that_is_changed": Case(ONCE, "if n == 10: c.loc[35, 'w'] = 1.0\nf = 1 + c['w'][n]", TABLE),
     "evaluation": Case(
         ONCE,
@@ -214,6 +227,7 @@ CASES = {
     "count": Case(ALL, BY_NEXT, "c = itertools.count()"),
     "range_iterator": Case(ALL, BY_NEXT, "c = iter(range(999))"),
     "generator": Case(ALL, BY_NEXT, "c = (k for k in range(999))"),
+    "generator_of_list": Case(ALL, BY_NEXT, "def items(): yield from [*range(99)]\nc = items()"),
     "generator_of_loader": Case(
         ALL, "f = 1 + float(next(c).mean())", "def forever():\n while True: yield from other\nc = forever()"
     ),
@@ -244,8 +258,7 @@ CASES = {
 IN_LIBRARY = {"setup": "import email.utils\nemail.utils.level = 1.0", "before": "f = email.utils.level"}
 UNSEEN = Case(ALL, "email.utils.level = 1.0 + (n >= 10)", **IN_LIBRARY)
 """No inspection sees a variable in a submodule of a library."""
-if SEES_NEW_CODE:
-    CASES["new_code"] = Case(ONCE, "if n == 10: email.utils.level = 2.0", **IN_LIBRARY)
+CASES["new_code"] = Case(ONCE, "if n == 10: email.utils.level = 2.0", **IN_LIBRARY)
 
 
 def run_in_fork(script: Path, **variables: str) -> tuple[str, int]:

@@ -17,7 +17,7 @@ from elaswave.script.variables import counters, stack
 from elaswave.script.variables.changes import Changes, holders_of
 from elaswave.script.variables.losses import LargeValues, Loss
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.objects import is_of_product, readable, roots_of_script
+from elaswave.script.variables.objects import is_of_product, readable, roots_of_script, with_script_modules
 from elaswave.script.variables.undo import ABSENT, Undo
 from elaswave.script.variables.values import UNSENDABLE, to_send
 
@@ -52,7 +52,6 @@ class Variables:
     """The variables of one worker's script, with the snapshots of its last two steps.
 
     Attributes:
-        roots: the script's modules and running functions. These stay readable after they have returned.
         of_main: the values that only the main worker changes.
         large_values: refuses those of them that are too large for the next main worker.
     """
@@ -67,15 +66,22 @@ class Variables:
         stack.LOOP_INSPECTION.check()
         self._counters = [*filter(_counts_attempts, live_instances(enumerate))]
         self._loop = SimpleNamespace(counts=[*map(counters.position_of, self._counters)])
-        self.roots = {**script_roots, "global generators": generators, "enumerate": self._loop}
+        self._roots = {**script_roots, "global generators": generators, "enumerate": self._loop}
         self._changes = Changes(member.config.elasticity.script_state)
-        self.of_main = MainValues(lambda: script_roots, lambda: left_out, self._changes.lost.update)
+        self.of_main = MainValues(
+            lambda: with_script_modules(script_roots), lambda: left_out, self._changes.lost.update
+        )
         self._changes.begin(self.roots, left_out)
         self._snapshots: dict[Point, Undo] = {}
         may_lose = member.config.elasticity.may_lose
         self.large_values = LargeValues(lambda: self._changes.read(self.roots, left_out), may_lose, self._changes.lost)
         self._kinds = set[tuple[str, type]]()  # of the script's objects, at the last search for new ones
         self._new_objects = dict[str, bool]()  # see `Changes.unsendable`
+
+    @property
+    def roots(self) -> dict[str, Any]:
+        """The script's modules, and the functions that ran at the loop's start, which stay readable for good."""
+        return with_script_modules(self._roots)
 
     def __contains__(self, point: Point) -> bool:
         return point in self._snapshots

@@ -14,7 +14,7 @@ from elaswave.script.variables.capture.outbox import Outbox
 from elaswave.script.variables.capture.records import Capture, RankValues, values_of
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.watch import Watch, variables_among
-from elaswave.script.variables.objects import Roots
+from elaswave.script.variables.objects import Roots, resolve_lazy_imports
 
 
 class OwnValues:
@@ -120,6 +120,7 @@ class OwnValues:
         Without `paths`, the values become the committed ones, and captures that were made before are void.
         """
         self.begin()
+        resolve_lazy_imports(values.paths if paths is None else paths, self._roots())
         self._scan(is_limited=False)
         failed = Restoration(self._roots(), self._watch, device).run(values, values.paths if paths is None else paths)
         self._scan(is_limited=False)

@@ -5,6 +5,7 @@ Every worker reads the whole sampler, which is cheap, but loads only the samples
 
 import hashlib
 import itertools
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import nullcontext
 from types import ModuleType
@@ -76,19 +77,20 @@ class SeededBatches:
     def _load_seeded(self, position: BatchPosition, load: Callable[[], Any]) -> Any:
         """Call `load` with all generators seeded by a position.
 
-        The first call searches for generators, and loads again if loading has made new ones.
+        Loading may make generators: in the first call, or by a lazy import. Then it is repeated with these seeded, too.
         """
-        if self._other_generators is None:  # searched this late, as `worker_init_fn` may make generators
-            other_generators = OwnGenerators()
-            self._other_generators = other_generators
-            roots = {"dataset": self._dataset, "collate_fn": self._collate}
-            other_generators.find(roots, self.attribute_generators)
-            batch = self._load_seeded(position, load)
-            if not other_generators.find(roots, self.attribute_generators):
-                return batch
+        roots = {"dataset": self._dataset, "collate_fn": self._collate}
+        generators = self._other_generators
+        is_first = generators is None
+        if generators is None:  # searched this late, as `worker_init_fn` may make generators
+            generators = self._other_generators = OwnGenerators()
+            generators.find(roots, self.attribute_generators)
+        num_modules = len(sys.modules)
         seed_all(self._seed, DATA, *position, script_generators=self.attribute_generators)
-        with self._other_generators.seeded(self._seed, DATA, *position):
-            return load()
+        with generators.seeded(self._seed, DATA, *position):
+            batch = load()
+        has_new = (is_first or len(sys.modules) != num_modules) and generators.find(roots, self.attribute_generators)
+        return self._load_seeded(position, load) if has_new else batch
 
 
 def digest_with_objects(batch: Any) -> str:

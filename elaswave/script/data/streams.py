@@ -12,7 +12,7 @@ from elaswave.script.data.epochs import BatchPosition
 REPORT_EVERY = 8  # batches of a lane, or steps, after which workers report the position of a stream
 STATE_BYTES_MAX = 64 << 10  # data with larger states is read from its start instead of resumed
 BUFFERING_PARTS = {"BufferShuffledExamplesIterable"}  # their buffered samples are missing from their state
-NO_BATCH: Any = object()  # stands for a missing batch
+NO_BATCH = sentinel("NO_BATCH")
 AsRank = Callable[[int], AbstractContextManager[Any]]
 """A function that returns, for a batch's number, the context in which the script sees the rank that gets the batch."""
 

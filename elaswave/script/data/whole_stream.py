@@ -13,7 +13,7 @@ from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.script.data.streams import NO_BATCH, REPORT_EVERY, STATE_BYTES_MAX, Stream, is_resumable, no_batches_error
 from elaswave.state import states
 
-UNREAD_STATE: dict[str, Any] = {"number": 0, "ended": False, "data": None, "samples": None}
+UNREAD_STATE: Mapping[str, Any] = frozendict(number=0, ended=False, data=None, samples=None)
 """State of data that has not been read yet."""
 
 
@@ -197,7 +197,7 @@ class SeededSamples(IterableDataset):
         self._data = data
         self._seed = seed
         self.passes = 0
-        self._start_state = dict(UNREAD_STATE)
+        self._start_state = UNREAD_STATE
         self._samples_read = 0
         self._has_ended = False
         self._samples: Any = None
@@ -205,7 +205,7 @@ class SeededSamples(IterableDataset):
     def __iter__(self) -> Iterator[Any]:
         """Begin a pass over the data, at the position that `load_state_dict` has set, if any."""
         start = self._start_state
-        self._start_state = dict(UNREAD_STATE)
+        self._start_state = UNREAD_STATE
         self._samples = None
         self._samples_read = start["number"]
         self._has_ended = start["ended"]

@@ -29,7 +29,7 @@ from elaswave.script.variables.library_objects import (
     has_variables_of_script,
     is_of_process,
 )
-from elaswave.script.variables.objects import ARRAYS, Key, Roots
+from elaswave.script.variables.objects import ARRAYS, FROZEN, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
 from elaswave.state import rng_resharding, state_copies, states
 
@@ -268,8 +268,8 @@ class Changes:
     def settable_changes(self, present: Values, digests_before: Mapping[str, int]) -> set[str]:
         """Return the paths of the variables that have changed since `digests_before` were taken.
 
-        A new worker that replays the script must set these if it skips those steps. For an entry of a tuple, which
-        can't be set, the result has the tuple's path.
+        A new worker that replays the script must set these if it skips those steps. For an entry of a tuple or
+        frozendict, which can't be set, the result has the container's path.
         """
         assert self._baseline is not None
         paths = set[str]()
@@ -278,7 +278,7 @@ class Changes:
                 continue
             settable_path = path
             settable = value
-            while settable.holder and isinstance(settable.holder.thing, tuple) and not self._is_set_in_place(settable):
+            while settable.holder and isinstance(settable.holder.thing, FROZEN) and not self._is_set_in_place(settable):
                 settable_path = settable.holder.path
                 settable = present.by_path[settable_path]
             paths.add(settable_path)
@@ -339,6 +339,7 @@ class Changes:
             witnesses: how many processes are known to have these values.
         """
         assert self._baseline is not None
+        present = present.with_imports_of(change.path for change in changes)
         sets_values = self._setting is not ScriptState.NAME
         assigned_paths = list[str]()
         unassigned_paths = list[str]()
@@ -376,11 +377,11 @@ class Changes:
     def _is_equal(self, change: Change, value: Value) -> bool:
         """Return whether this process has the value of a change already.
 
-        A skipped tuple with objects never counts as equal: its digest tells only its length, and its entries can't be
-        set one by one.
+        A skipped tuple or frozendict with objects never counts as equal: its digest doesn't tell its entries, and they
+        can't be set one by one.
         """
-        is_whole_tuple = change.is_sent and type(change.value) is tuple and change.path in self.skipped_paths
-        return value.digest == change.digest and (not is_whole_tuple or states.is_immutable(change.value))
+        is_whole = change.is_sent and type(change.value) in (tuple, frozendict) and change.path in self.skipped_paths
+        return value.digest == change.digest and (not is_whole or states.is_immutable(change.value))
 
     def _may_be_own(self, change: Change, value: Value, witnesses: int) -> bool:
         """Return whether a differing value may be each process's own: new bookkeeping in a library's object.

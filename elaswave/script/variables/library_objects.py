@@ -124,7 +124,7 @@ def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = 
     is_large = False
     while queue:
         holder = queue.popleft()
-        is_large |= issubclass(type(holder), dict | set) and container_length(holder) > KEYS_MAX
+        is_large |= issubclass(type(holder), dict | frozendict | set) and container_length(holder) > KEYS_MAX
         for part in _parts_of(holder):
             role = role_of(type(part))
             if role is Role.OTHER or id(part) in seen or id(part) in kept:

@@ -205,6 +205,7 @@ class MainValues:
         """Become the main worker: set the values that only the last one has changed, and warn of lost ones."""
         values = self._outbox.committed
         if self._of_main:
+            objects.resolve_lazy_imports(self._of_main, self._roots())
             self._scan(is_limited=False)
         self._is_main = True
         self._must_send_all = bool(values.paths)  # some workers may lack the last report

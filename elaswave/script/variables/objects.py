@@ -1,12 +1,13 @@
 """Every object that the script can reach, and how to read and set what it holds without running its code."""
 
 import logging
+import re
 import socket
 import sys
 import threading
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from enum import Enum
 from functools import cache, lru_cache, partial
@@ -19,19 +20,21 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from elaswave.base.lazy_imports import module_named
 from elaswave.base.patches import Patch
 from elaswave.base.plugins import add_on
 from elaswave.base.user_code import PRODUCT, is_of_product, is_user_code, module_of, stack_from
+from elaswave.script.variables.operands import release_overwritten
 from elaswave.state import rng_resharding
 from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
 SCRIPT_VARIABLES = Patch(
     name="script-variables",
-    reads=("sys:_getframe", "types:FrameType.f_locals"),
+    reads=("sys:_getframe", "types:FrameType.f_locals", "ctypes:pythonapi"),
     reason=(
         "What the script holds outside of `job.keep` is compared, stored and sent to new workers, and put back after "
-        "a batch that ran twice. This reads and sets the variables of running functions, and compares the "
-        "memory of long lists."
+        "a batch that ran twice. This reads and sets the variables of running functions, frees their old values, "
+        "and compares the memory of long lists."
     ),
     tested="python",
     switch="`elasticity.script_state=explicit`. With `off`, they are read but never set.",
@@ -41,7 +44,9 @@ PRODUCT_PREFIX = f"{PRODUCT}."
 METRICS_BY_ID = add_on().metrics_by_id
 LONG_CONTAINER = 64  # a longer container probably holds samples, so its entries are looked at last
 SIMPLE_TYPES = frozenset({type(None), bool, int, float, str, bytes, complex})
-CONTAINERS = (dict, list, tuple, deque, set, frozenset)
+CONTAINERS = (dict, list, tuple, deque, set, frozenset, frozendict)
+MAPPINGS = (dict, frozendict)
+FROZEN = (tuple, frozenset, frozendict)  # containers whose entries can't be set
 ARRAYS = (torch.Tensor, np.ndarray)
 LOCKS = (type(threading.Lock()), type(threading.RLock()))
 SYSTEM_RESOURCES = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
@@ -50,6 +55,8 @@ SYSTEM_RESOURCES += LOCKS
 process ids and positions."""
 DISPLAYS = (*add_on().displays, "rich.")
 """Modules of progress bars. With the number of its task but without the task, a bar fails; with neither, it works."""
+
+_GLOBAL_VARIABLE = re.compile(r"(?:([\w.]+):)?(\w*)(?=$|[.\[])")  # with which a path begins, after its module
 
 Roots = Mapping[str, Any]  # modules and running functions, by the beginning of the paths that lead through them
 
@@ -109,6 +116,32 @@ def roots_of_script() -> dict[str, Any]:
     return {"": sys.modules["__main__"], **dict(reversed([*running_frames()])), **script_modules()}
 
 
+def resolve_lazy_imports(paths: Iterable[str], roots: Roots) -> bool:
+    """Carry out the lazy imports through which another process's `paths` lead, and return whether there were any.
+
+    That process has used them, but a replay may not have. Without them, this one would lack the objects to be set.
+    """
+    names = sorted({match.groups("") for match in map(_GLOBAL_VARIABLE.match, paths) if match})
+    num_modules = num_before = len(sys.modules)
+    has_resolved = False
+    while True:  # a module may bring further lazy imports
+        for module_name, name in names:
+            module = module_named(module_name) if module_name else roots.get("")
+            if type(getattr(module, "__dict__", {}).get(name)) is types.LazyImportType:
+                with suppress(Exception):  # as for a module that this process lacks
+                    getattr(module, name)
+                    has_resolved = True
+        if len(sys.modules) == num_modules:
+            return has_resolved or num_modules != num_before
+        num_modules = len(sys.modules)
+
+
+def with_script_modules(roots: Roots) -> dict[str, Any]:
+    """Return the roots with the script's modules that were imported since, in the order of `roots_of_script`."""
+    first = {name: root for name, root in roots.items() if not name or type(root) is types.FrameType}
+    return first | script_modules() | dict(roots)
+
+
 # -- what an object holds --------------------------------------------------------------------------------------------
 
 
@@ -124,14 +157,20 @@ def container_length(thing: Any) -> int:
     return base.__len__(thing) if base else 0
 
 
+def items_of(mapping: Any) -> Any:
+    """Return the view of a dict's or frozendict's items, without running code of a derived class."""
+    base: Any = OrderedDict if issubclass(type(mapping), OrderedDict) else base_of(type(mapping))
+    return base.items(mapping)
+
+
 def entries_of(thing: Any) -> dict[Any, Any] | list[Any] | None:
     """Return a copy of the entries of a container, or None for other objects.
 
     Only copies are iterated, each made by one call in C: a thread of the script may change the container at any time.
     """
     kind = type(thing)
-    if issubclass(kind, dict):
-        return dict([*(OrderedDict if issubclass(kind, OrderedDict) else dict).items(thing)])
+    if issubclass(kind, MAPPINGS):
+        return dict([*items_of(thing)])
     for base in CONTAINERS:
         if issubclass(kind, base):
             return list(base.__iter__(thing))
@@ -181,7 +220,8 @@ def attributes_of(thing: Any) -> dict[str, Any]:
     if names := _results_of(kind):
         return {name: value for name, value in attributes.items() if name in names}
     if issubclass(kind, types.ModuleType):
-        return {name: value for name, value in attributes.items() if not name.startswith("__")}
+        lazy_import = types.LazyImportType  # its name becomes a variable at the first use
+        return {name: part for name, part in attributes.items() if name[:2] != "__" and type(part) is not lazy_import}
     if issubclass(kind, type):
         return {name: value for name, value in [*vars(thing).items()] if name[:2] != "__" and not _is_method(value)}
     if kind is types.FunctionType:
@@ -198,6 +238,7 @@ def set_attribute(thing: Any, name: str, value: Any) -> None:
     kind = type(thing)
     if kind is types.FrameType:
         thing.f_locals[name] = value
+        release_overwritten(thing)
     elif kind is types.FunctionType and name in thing.__code__.co_freevars:
         thing.__closure__[thing.__code__.co_freevars.index(name)].cell_contents = value
     elif issubclass(kind, type):

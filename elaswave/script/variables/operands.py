@@ -10,6 +10,8 @@ from functools import cache, partial
 from types import CodeType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, NamedTuple
 
+from elaswave.base.user_code import stack_from
+
 KNOWN_RELEASE = 3, 15
 WORD_BYTES = ctypes.sizeof(ctypes.c_void_p)
 TAG_BITS = 3  # of a word on the stack; with both set, it is a number, such as the index of a `for` over a list
@@ -29,6 +31,17 @@ class _Frame(ctypes.Structure):
     )
 
 
+class _FrameObject(ctypes.Structure):
+    """CPython's `PyFrameObject`, after its header."""
+
+    _fields_ = (
+        ("caller", ctypes.c_size_t),
+        ("address", ctypes.c_size_t),  # of its `_Frame`
+        ("unread", ctypes.c_size_t * 4),
+        ("overwritten", ctypes.c_size_t),  # a tuple, or 0
+    )
+
+
 class Operands(NamedTuple):
     """The `values` on a waiting function's stack, which it will use after the instruction at `offset`."""
 
@@ -42,7 +55,7 @@ def operation_of(frame: FrameType) -> str:
 
 
 def operands_of(frame: FrameType, callee: FrameType) -> Operands | None:
-    """Return the values on the stack of a frame of this thread that waits for `callee` in a call, `for` or `yield from`.
+    """Return the values on the stack of a frame that waits for `callee` in a call, a `for` or a `yield from`.
 
     Returns None if they are unknown, or if code in C lies between the two frames that may have a state of its own, as
     `sum` has.
@@ -79,6 +92,30 @@ def indices_in(generator: GeneratorType[Any, Any, Any]) -> list[int]:
     return [word for word in words if word & TAG_BITS == TAG_BITS]
 
 
+def release_overwritten(frame: FrameType) -> None:
+    """Free the old values of the variables that were set through a running function's `f_locals`.
+
+    Python keeps them until the function returns, as its stack or a callee may have borrowed them. A training loop
+    would so collect a batch and a loss for each undo. Here, only those stay to which a word of these frames points.
+    """
+    if not _is_layout_known() or not (fields := _fields_of(frame)).overwritten:
+        return
+    words = set[int]()
+    for inner in stack_from(sys._getframe(1)):
+        size = _num_variables(inner.f_code) + inner.f_code.co_stacksize
+        memory = (ctypes.c_size_t * size).from_address(_address_of(inner) + ctypes.sizeof(_Frame))
+        words.update(word & ~TAG_BITS for word in memory)
+        if inner is frame:
+            break
+    else:
+        return  # it runs in another thread, or not at all
+    overwritten = _value_of(fields.overwritten)
+    borrowed = tuple({id(value): value for value in overwritten if id(value) in words}.values())
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(borrowed))
+    fields.overwritten = id(borrowed)
+    ctypes.pythonapi.Py_DecRef(ctypes.py_object(overwritten))
+
+
 def _argument_of(code: CodeType, offset: int) -> int:
     """Return the argument of the instruction at an offset, with the higher bytes that those before it give."""
     is_extended = dis.opname[code.co_code[offset - 2]] == "EXTENDED_ARG"
@@ -93,17 +130,22 @@ def _calls_directly(function: Any) -> bool:
     return function is next or FunctionType in (type(function), type(next(calls, None)))
 
 
+def _fields_of(frame: FrameType) -> _FrameObject:
+    return _FrameObject.from_address(id(frame) + object.__basicsize__)
+
+
 def _address_of(frame: FrameType) -> int:
-    """Return the address of the interpreter's frame, which is the second field of a frame object."""
-    return ctypes.c_size_t.from_address(id(frame) + object.__basicsize__ + WORD_BYTES).value
+    return _fields_of(frame).address
+
+
+def _num_variables(code: CodeType) -> int:
+    return len({*code.co_varnames, *code.co_cellvars}) + len(code.co_freevars)
 
 
 def _stack_of(frame: FrameType) -> list[Any]:
     """Return the values on a waiting frame's stack, with None for an empty place."""
-    code = frame.f_code
     address = _address_of(frame)
-    num_variables = len({*code.co_varnames, *code.co_cellvars}) + len(code.co_freevars)
-    start = address + ctypes.sizeof(_Frame) + num_variables * WORD_BYTES
+    start = address + ctypes.sizeof(_Frame) + _num_variables(frame.f_code) * WORD_BYTES
     size = (_Frame.from_address(address).end_of_stack - start) // WORD_BYTES
     return [*map(_value_of, (ctypes.c_ssize_t * size).from_address(start))]
 
@@ -116,7 +158,7 @@ def _value_of(word: int) -> Any:
 
 @cache
 def _is_layout_known() -> bool:
-    """Return whether this interpreter's frames are laid out as `_Frame` says."""
+    """Return whether this interpreter's frames are laid out as `_Frame` and `_FrameObject` say."""
 
     def finds_itself(first: object) -> bool:
         address = _address_of(sys._getframe())
@@ -124,4 +166,5 @@ def _is_layout_known() -> bool:
         return [word & ~TAG_BITS for word in words] == [id(sys._getframe().f_code), id(first)]
 
     is_known = sys.implementation.name == "cpython" and sys.version_info[:2] == KNOWN_RELEASE
-    return is_known and not sys.abi_info.free_threaded and finds_itself(object())
+    size = object.__basicsize__ + ctypes.sizeof(_FrameObject) + ctypes.sizeof(_Frame)
+    return is_known and not sys.abi_info.free_threaded and FrameType.__basicsize__ == size and finds_itself(object())

@@ -10,7 +10,7 @@ import gc
 import os
 import types
 import zlib
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from elaswave.base.user_code import is_of_product, module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.kinds import FRAMEWORKS, INERT, OF_PROCESS, has_native_state, is_named_in
-from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_script
+from elaswave.script.variables.objects import ARRAYS, CONTAINERS, FROZEN, SIMPLE_TYPES, is_of_script
 from elaswave.script.variables.operands import indices_in
 from elaswave.script.variables.undo import is_plain
 from elaswave.script.variables.values import UNKNOWN, Value, Values, has_state
@@ -36,8 +36,8 @@ from elaswave.state.states import is_immutable
 Structure = dict[str, Any]  # by path; the entries are only compared for equality
 Seen = dict[int, tuple[Any, int]]  # by id, the objects that were read, and how deep; so no id is used again
 
-DATA_CONTAINERS = frozenset({list, tuple, dict, OrderedDict, deque, set, frozenset, Counter, defaultdict})
-READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io", "pandas._libs")
+DATA_CONTAINERS = frozenset({*CONTAINERS, OrderedDict, Counter, defaultdict})
+READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io", "string.", "pandas._libs")
 """Name prefixes of the modules whose types in C have all their state in their fields, or in what they refer to."""
 LOADING = (DataLoader, Sampler)
 METHODS = "methods of classes"
@@ -86,11 +86,11 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
         elif holder.path in within_data:
             within_data.add(path)
             is_alias = value.digest == UNKNOWN and id(thing) in first_paths
-            if is_alias and tuple not in (type(thing), type(holder.thing)):
+            if is_alias and type(thing) not in FROZEN and type(holder.thing) not in FROZEN:
                 structure[path] = "same as", first_paths[id(thing)]
         elif is_immutable(thing):
             structure[path] = (
-                value.digest if issubclass(type(holder.thing), tuple) else "data"
+                value.digest if issubclass(type(holder.thing), FROZEN) else "data"
             )  # an entry that can't be set
         elif id(thing) in present.left_out:
             structure[path] = "kept", id(thing), _hooks_of(thing), _form_outside_state_dict(thing, seen)
@@ -120,8 +120,8 @@ def forms_of_operands(operands: Iterable[Any], present: Values) -> list[Any]:
             return id(thing.__func__), form_of(thing.__self__)
         if type(thing) is types.BuiltinMethodType:
             return thing.__qualname__, form_of(thing.__self__)
-        is_set_in_place = id(thing) in paths and not (is_immutable(thing) or issubclass(type(thing), (tuple, *ARRAYS)))
-        return paths[id(thing)] if is_set_in_place else (type(thing), _inner_state(thing, seen))
+        is_rebound = is_immutable(thing) or issubclass(type(thing), (*FROZEN, *ARRAYS))
+        return paths[id(thing)] if id(thing) in paths and not is_rebound else (type(thing), _inner_state(thing, seen))
 
     return [*map(form_of, operands)]
 

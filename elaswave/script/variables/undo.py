@@ -26,11 +26,11 @@ from elaswave.script.variables.library_objects import (
     role_of,
     verdict_on,
 )
-from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER, Reached, Roots, is_of_script
+from elaswave.script.variables.objects import ARRAYS, CONTAINERS, FROZEN, LONG_CONTAINER, Reached, Roots, is_of_script
 from elaswave.state import rng_resharding
 from elaswave.state.mapped_tensors import have_same_bytes
 
-ABSENT = object()  # the value of an attribute or entry that doesn't exist
+ABSENT = sentinel("ABSENT")  # the value of an attribute or entry that doesn't exist
 PARTS_MAX = 20_000
 COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
 FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types.SimpleNamespace, Namespace)
@@ -376,7 +376,7 @@ def _parts_with_other_values(reached: Reached) -> list[str]:
     If its length has changed, or an entry of a list was replaced, return only the object's own path.
     """
     now = Reached(reached.path, reached.thing, objects.entries_of(reached.thing), objects.attributes_of(reached.thing))
-    is_list = isinstance(reached.entries, list) and not issubclass(type(reached.thing), tuple | frozenset)
+    is_list = isinstance(reached.entries, list) and not issubclass(type(reached.thing), FROZEN)
     if len(reached.entries or ()) != len(now.entries or ()) or (is_list and _differ(reached.entries, now.entries)):
         return [reached.path]
     values = {path: value for path, _, value in now.parts()}
@@ -388,7 +388,7 @@ def _restore_contents(reached: Reached) -> list[str]:
     changed = list[str]()
     thing = reached.thing
     before = reached.entries
-    if before is not None and not isinstance(thing, tuple | frozenset) and _differ(before, objects.entries_of(thing)):
+    if before is not None and not isinstance(thing, FROZEN) and _differ(before, objects.entries_of(thing)):
         objects.set_entries(thing, before)
         changed.append(reached.path)
     now = objects.attributes_of(thing)

@@ -4,7 +4,7 @@ import hashlib
 import marshal
 import weakref
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -26,7 +26,7 @@ READ_MAX = 256 << 20  # of a larger tensor or array, a sample is read
 SAMPLE = 1 << 14  # elements
 ENTRIES_MAX = 1 << 20  # of a longer container, too
 UNKNOWN = 0  # in place of a digest: the value isn't compared by this path
-UNSENDABLE = object()
+UNSENDABLE = sentinel("UNSENDABLE")
 HOOK_OPTIONS = ("_hooks_with_kwargs", "_hooks_always_called")  # a module's tables, by numbers that each process counts
 
 
@@ -81,6 +81,7 @@ class Values:
         `baseline` is what the script held when its first loop began; see the class for the other arguments.
         """
         self.by_path: dict[str, Value] = {}
+        self._roots = roots
         self.left_out = left_out
         self._baseline = baseline
         self._read_max = read_max
@@ -91,6 +92,19 @@ class Values:
         for reached in objects.walk(roots, PARTS_MAX, left_out, self._is_entered, is_early):
             self._add(reached)
         self._leave_out_addresses()
+
+    def with_imports_of(self, paths: Iterable[str]) -> Values:
+        """Return these values, read anew if another process's `paths` lead through lazy imports that were due."""
+        if not objects.resolve_lazy_imports(paths, self._roots):
+            return self
+        return Values(
+            objects.with_script_modules(self._roots),
+            self.left_out,
+            self._baseline,
+            self._read_max,
+            reads_optimizers=self._reads_optimizers,
+            reads_results=self._reads_results,
+        )
 
     def _leave_out_addresses(self) -> None:
         """Exclude the dicts whose keys are `id()`s from comparison, as they mean nothing in another process.

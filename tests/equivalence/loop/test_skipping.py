@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from support import replay_cases, warm
-from support.replay_cases import ALL, CASES, SEES_NEW_CODE, UNSEEN, Case, replayed_steps
+from support.replay_cases import ALL, CASES, UNSEEN, Case, replayed_steps
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
@@ -18,8 +18,7 @@ BITS = re.compile(r"^bits .*$", re.MULTILINE)
 LONG_SCRIPT = str(ROOT / "tests/support/scripts/long_script.py")
 NEXT_SCRIPT = str(ROOT / "tests/support/scripts/next_script.py")
 QUICK_CASES = ["back_to_start", "enumerate_frozen", "full_deque", "evaluation", "hook_replaced", "alias", "generator"]
-QUICK_CASES += ["next_in_ranges", "next_after_number"]
-QUICK_CASES += [name for name in CASES if name == "new_code"]
+QUICK_CASES += ["next_in_ranges", "next_after_number", "new_code", "generator_of_list", "lazy_import"]
 TWO_BATCHES = {"BATCHES": "2"}
 slow = pytest.mark.slow
 
@@ -255,13 +254,10 @@ def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, t
     assert replayed == []
     (tmp_path / "faults.toml").write_text(fault([1], "forward", 100) + fault([1], "forward", 170))
     faults = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "101 171"}
-    results, (early, _, early_worker, late_worker) = run("early", **resuming(tmp_path / "healthy", 90), **faults)
+    results, (_, _, _, late_worker) = run("early", **resuming(tmp_path / "healthy", 90), **faults)
     assert results == expected
     results, (late, _) = run("late", **resuming(tmp_path / "early", 180))
     assert results == expected
-    if not SEES_NEW_CODE:  # which may mark further steps
-        assert early == late <= 64
-        assert early_worker == late_worker <= early + 10  # survivors that wait within a step can't inspect
     assert max(late, late_worker) <= 150
 
 
@@ -283,8 +279,7 @@ def test_a_ranks_replacement_replays_as_few_steps_late_as_early(form, epoch_step
         return bits(run.output(agent)), replayed_steps(run.run_folder)
 
     expected, _ = run("healthy")
-    results, (early, late) = run("killed", DIE="10,46")
+    results, (_, late) = run("killed", DIE="10,46")
     assert results == expected != set()
     steps_of_past_epochs = 2 * (46 // epoch_steps)
-    assert SEES_NEW_CODE or late == early + steps_of_past_epochs
     assert late <= 12 + steps_of_past_epochs

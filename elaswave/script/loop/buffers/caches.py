@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 PLAIN = (type(None), bool, int, float, str, torch.dtype, torch.Size)
-MISSING = object()
+MISSING = sentinel("MISSING")
 
 Attributes = Mapping[str, Any]
 

@@ -2,7 +2,7 @@
 
 import json
 from array import array
-from collections import OrderedDict, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, lru_cache
 from itertools import compress, islice, repeat
@@ -17,7 +17,7 @@ from elaswave.script.variables.capture.lists import begins_with_ids
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Node, Scan, name_of_class
 from elaswave.script.variables.capture.records import PART, VALUE_BYTES_MAX, Change, text_of, texts_of
 from elaswave.script.variables.capture.unchanged_subtree import UnchangedSubtree
-from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SIMPLE_TYPES, base_of
+from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, MAPPINGS, SIMPLE_TYPES, base_of
 from elaswave.state.states import is_immutable
 
 COMPARED_MAX = 1_024  # entries that each scan compares; of a longer container, its end and a moving window
@@ -30,6 +30,8 @@ LAST_VISITED = 2
 OBJECTS_MAX = 1_024  # a container with more at the baseline is a data set, whose samples aren't watched
 WORK_MAX = 4_096  # a variable that changes by more entries is read once in `COSTLY_SCANS` at most
 COSTLY_SCANS = 64
+LENGTHS_MAX = frozendict({str: VALUE_BYTES_MAX, bytes: VALUE_BYTES_MAX, tuple: WORK_MAX, frozendict: WORK_MAX})
+"""Of an immutable value that is reported, by its type."""
 ENTRIES_MAX = 1 << 18  # that one scan reports of a container
 QUIET_SCANS = 4  # without a change, before a branch is compared as a whole; each change that ends this doubles it
 QUIET_SCANS_MAX = 4_096
@@ -300,7 +302,7 @@ class ContainerNode(Node):
         """Report the immutable value of the attribute or entry at `step` under its own path, unless it is too large."""
         path, address = self.locate(step)
         self.reported[step] = path
-        if type(value) in (str, bytes, tuple) and len(value) > (WORK_MAX if type(value) is tuple else VALUE_BYTES_MAX):
+        if type(value) in LENGTHS_MAX and len(value) > LENGTHS_MAX[type(value)]:
             scan.set(path, None)
             scan.too_large[path] = False
         else:
@@ -367,7 +369,7 @@ class ContainerNode(Node):
         if is_first and self.born == BASELINE:
             return
         self._report_entries(thing, changed, scan)
-        for position in changed if scan.splits_dicts and self.base is dict and not self.is_long else ():
+        for position in changed if scan.splits_dicts and self.base in MAPPINGS and not self.is_long else ():
             if self.keys[position] is not MISSING and self.values[position] is not MISSING:
                 self._report_value(position, self.values[position], scan)
 
@@ -381,9 +383,9 @@ class ContainerNode(Node):
             return 0
         start = scan.number * WINDOW % common_length
         window = slice(start, min(start + WINDOW, common_length))
-        if self.base is dict:
+        if self.base in MAPPINGS:
             keys = self.keys[window]
-            entries = map(dict.get, repeat(thing), keys) if object not in map(type, keys) else None
+            entries = map(self.base.get, repeat(thing), keys) if sentinel not in map(type, keys) else None
         else:
             entries = self.base.__getitem__(thing, window) if self.base is not deque else None
         is_same = entries is None or [*map(id, entries)] == self.value_identities[window].tolist()
@@ -446,7 +448,7 @@ class ContainerNode(Node):
         slots = _without_objects(values)
         self.values[start:] = slots
         self.value_identities[start:] = array("Q", map(id, values))
-        if self.base is dict:
+        if self.base in MAPPINGS:
             self.keys[start:] = _without_ids(_without_objects(keys), scan)
             self.key_identities[start:] = array("Q", map(id, keys))
         scan.work.amount += len(changed)
@@ -468,7 +470,7 @@ class ContainerNode(Node):
             self.refuse(scan)
             return
         texts = _texts_at(self.values, positions)
-        if self.base is dict:
+        if self.base in MAPPINGS:
             texts = map("\n".join, zip(_texts_at(self.keys, positions), texts, strict=True))
         self.is_recorded = True
         entries = dict(zip(positions, texts, strict=True))
@@ -515,11 +517,11 @@ class ContainerNode(Node):
         """Return the attribute or entry that the holder's object has at `step`, or `MISSING`."""
         if type(step) is str:
             return _attributes_of(thing).get(step, MISSING)
-        if self.base is not dict:
+        if self.base not in MAPPINGS:
             return self.base.__getitem__(thing, step) if step < self.base.__len__(thing) else MISSING
         if (key := self.keys[step]) is not MISSING:
-            return dict.get(thing, key, MISSING)
-        return next(islice(dict.values(thing), step, None), MISSING)
+            return self.base.get(thing, key, MISSING)
+        return next(islice(self.base.values(thing), step, None), MISSING)
 
     def locate(self, step: Any) -> tuple[str, str]:
         """Return the two names of the attribute or entry at `step`: its path for people, and its address as JSON.
@@ -529,7 +531,7 @@ class ContainerNode(Node):
         if type(step) is str:
             separator = "" if self.path[-1:] in ("", ":") else "."
             return f"{self.path}{separator}{step}", f"{self.address},{text_of(step)}"
-        if self.base is not dict:
+        if self.base not in MAPPINGS:
             return f"{self.path}[{step}]", f"{self.address},{step}"
         if (key := self.keys[step]) is not MISSING:
             return f"{self.path}[{key!r}]", f"{self.address},[{text_of(key)}]"
@@ -551,7 +553,7 @@ def _without_ids(keys: list[Any], scan: Scan) -> list[Any]:
 def _texts_at(values: list[Any], positions: Sequence[int]) -> Iterable[str]:
     """Return the values at these positions as JSON texts, with `PART` for each mutable object."""
     chosen = [*map(values.__getitem__, positions)]
-    if object not in map(type, chosen):  # a quick test for `MISSING`, which is a bare `object()`
+    if sentinel not in map(type, chosen):  # a quick test for `MISSING`
         return texts_of(chosen)
     return [PART if value is MISSING else text_of(value) for value in chosen]
 
@@ -562,14 +564,14 @@ def _entries_from(base: Any, container: Any, start: int) -> tuple[list[Any], lis
     Each is read by one call in C, as a thread of the script may change the container at any time.
     """
     count = max(0, base.__len__(container) - start)
-    if base is not dict:
+    if base not in MAPPINGS:
         if base is tuple:
             return [], [*tuple.__getitem__(container, slice(start, None))]
         return [], [*islice(base.__reversed__(container), count)][::-1] if start else [*base.__iter__(container)]
     if type(container) is dict and not start:
         entries = container.copy()
         return [*entries], [*entries.values()]
-    view = (OrderedDict if issubclass(type(container), OrderedDict) else dict).items(container)
+    view = objects.items_of(container)
     items = [*islice(reversed(view), count)][::-1] if start else [*view]
     return [key for key, _ in items], [value for _, value in items]
 

@@ -11,7 +11,7 @@ from elaswave.script.variables.capture.records import Change, Staged
 
 BASELINE = 0  # the number of the first scan
 LASTING_SCANS = 8  # an object that is older has outlasted a step
-MISSING: Any = object()
+MISSING: Any = sentinel("MISSING")
 
 
 @dataclass(slots=True, eq=False)

@@ -3,7 +3,6 @@
 import array
 import json
 import random
-import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Collection
 from contextlib import suppress
@@ -15,6 +14,7 @@ import torch
 from torch import nn
 
 from elaswave.base import heap
+from elaswave.base.lazy_imports import module_named
 from elaswave.errors import ElasWaveError
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.leaves import Array
@@ -22,7 +22,7 @@ from elaswave.script.variables.capture.nodes import BASELINE, MISSING, name_of_c
 from elaswave.script.variables.capture.records import PART, RankValues, Record, text_of, value_of
 from elaswave.script.variables.capture.watch import Watch, is_of_library, node_type_of
 from elaswave.script.variables.library_objects import Verdict, verdict_on
-from elaswave.script.variables.objects import Roots, base_of
+from elaswave.script.variables.objects import FROZEN, MAPPINGS, Roots, base_of
 from elaswave.state import rng_resharding, states
 
 IS_IMMUTABLE_TYPE = 1 << 8  # among the flags of a class; Python's own classes in C have it
@@ -239,21 +239,21 @@ class Restoration:
         """Return a container with the recorded entries; a mutable `present` one is filled in place if `is_reused`."""
         kind = _class(details[0], details[1], present)  # the details are module, class name, and `maxlen` or factory
         base: Any = base_of(kind)
-        is_mutable = base is not tuple
+        is_mutable = base not in FROZEN
         container = present
         if is_mutable:
             container = present if is_reused else _new_container(kind, details[2], present)
             self._results[address] = container
             self._claimed.add(id(container))
         else:
-            self._results[address] = MISSING  # a tuple exists only after its entries, so none of them can refer to it
+            self._results[address] = MISSING  # it exists only after its entries, so none of them can refer to it
         old_entries = objects.entries_of(present)
         old_keys = [*old_entries] if isinstance(old_entries, dict) else []
-        entries: Any = {} if base is dict else []
+        entries: Any = {} if base in MAPPINGS else []
         for position, line in enumerate(record.entries):
             key_text, _, text = line.rpartition("\n")
             key = position
-            if base is dict:
+            if base in MAPPINGS:
                 key = old_keys[position] if key_text == PART else value_of(key_text)
             if text != PART:
                 value = value_of(text)
@@ -261,10 +261,10 @@ class Restoration:
                 step = (json.dumps(json.loads(key_text)),) if key_text else position
                 value = self.restore((*address, step), _entry(old_entries, key))
             if value is MISSING:
-                if base is not dict:
+                if base not in MAPPINGS:
                     raise NotRestorableError
                 self._incomplete.add(self._records[address][0])
-            elif base is dict:
+            elif base in MAPPINGS:
                 entries[key] = value
             else:
                 entries.append(value)
@@ -363,14 +363,14 @@ def _key(holder: Any, step: Any) -> Any:
     """Return the key or index in a container for one step of an address, which is a key's text or a position."""
     if type(step) is tuple:
         return value_of(step[0])
-    return [*dict.keys(holder)][step] if issubclass(type(holder), dict) else step
+    return [*objects.items_of(holder)][step][0] if issubclass(type(holder), MAPPINGS) else step
 
 
 def _entry(entries: Any, key: Any) -> Any:
     """Return a container's entry at a key or index, without running code of its class; MISSING if there is none."""
     base: Any = base_of(type(entries))
-    if base is dict:
-        return dict.get(entries, key, MISSING)
+    if base in MAPPINGS:
+        return base.get(entries, key, MISSING)
     is_there = base in (list, tuple, deque) and type(key) is int and key < base.__len__(entries)
     return base.__getitem__(entries, key) if is_there else MISSING
 
@@ -397,7 +397,7 @@ def _set_part(holder: Any, step: Any, value: Any) -> None:
 
 
 def _class(module: str, name: str, present: Any = None) -> Any:
-    """Return the class of a module and a name, without importing anything. Raises NotRestorableError."""
+    """Return the class of a module and a name, as `module_named` finds it. Raises NotRestorableError."""
     if name_of_class(type(present)) == (module, name):
         return type(present)
     if not isinstance(kind := _named(module, name), type):
@@ -410,7 +410,7 @@ def _named(module: str, name: str) -> Any:
 
     A class may be defined in a function.
     """
-    thing: Any = sys.modules.get(module)
+    thing: Any = module_named(module)
     for part in name.split("."):
         thing = vars(thing).get(part) if hasattr(thing, "__dict__") else None
     if "<locals>" in name and objects.is_of_script(module):

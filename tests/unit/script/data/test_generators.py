@@ -117,6 +117,22 @@ def test_a_batch_is_loaded_alike_whatever_was_loaded_before(name):
     assert len(set(expected.values())) == 4
 
 
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_a_generator_behind_a_lazy_import_is_seeded_from_its_first_use(is_imported, tmp_path, monkeypatch):
+    (tmp_path / "lazy_noise.py").write_text("import random\ngenerator = random.Random(1)")
+    monkeypatch.syspath_prepend(tmp_path)
+    text = "lazy from lazy_noise import generator\ndef collate(rows): return rows[0] and generator.random()"
+
+    def loader():
+        sys.modules.pop("lazy_noise", None)
+        exec(compile("import lazy_noise as _\n" * is_imported + text, __file__, "exec"), script := {})
+        return DataLoader(range(SIZE), 3, collate_fn=lambda rows: torch.tensor([script["collate"](rows)]))
+
+    expected = loaded(loader(), range(4))
+    assert loaded(loader(), [0, 3, 1]) == {number: expected[number] for number in (0, 3, 1)}
+    del sys.modules["lazy_noise"]
+
+
 def test_generators_differ_from_each_other_unless_the_script_has_seeded_them_alike():
     def pair(first, second):
         generators = random.Random(first), random.Random(second)

@@ -4,10 +4,11 @@ import contextlib
 import functools
 import itertools
 import sys
+import weakref
 
 import pytest
 
-from elaswave.script.variables import counters, iterators, operands
+from elaswave.script.variables import counters, iterators, objects, operands
 
 OFTEN = 300  # so that Python specializes the instructions
 
@@ -122,6 +123,21 @@ def test_a_generator_that_advances_in_a_sequence_has_another_position(items):
             assert iterators.position_of(generator) == before
             next(generator)
             assert iterators.position_of(generator) != before
+
+
+def test_the_old_values_of_variables_are_freed_unless_a_function_still_uses_them():
+    def replace(frame, borrowed=None):
+        for _ in range(3):
+            objects.set_attribute(frame, "batch", Source())
+        return borrowed
+
+    batch, references = Source(), []
+    for _ in range(OFTEN):
+        references.append(weakref.ref(batch))
+        assert replace(sys._getframe(), batch) is references[-1]() is not batch
+        references.append(weakref.ref(batch))
+        assert [batch, replace(sys._getframe())][0] is references[-1]() is not batch
+    assert sum(reference() is not None for reference in references) <= 4
 
 
 @pytest.mark.parametrize("numbers", [range(10), range(3, 40, 4), range(5, -20, -3)])

@@ -26,6 +26,7 @@ from elaswave.script.variables.capture import holders, lists, outbox
 from elaswave.script.variables.capture.records import RankValues
 
 Pair = namedtuple("Pair", "first second")
+NOT_SET = sentinel("not set")
 
 
 class Meter:
@@ -96,6 +97,7 @@ def new_value(draw, depth=2):
         draw.random,
         lambda: draw.randrange(3),
         lambda: draw.choice([None, True, "a\nb", "ü", float("nan"), -0.0, b"x", (1, "a"), 1 << 5000, torch.half]),
+        lambda: draw.choice([NOT_SET, frozendict(a=draw.random()), t"{draw.random()!r:>9} seconds"]),
         lambda: np.float32(draw.random()),
         lambda: torch.full((draw.randrange(3),), draw.random(), dtype=draw.choice([torch.float, torch.bfloat16])),
         lambda: np.full((2, 2), draw.random()),
@@ -110,6 +112,7 @@ def new_value(draw, depth=2):
         lambda: OrderedDict(enumerate(parts())),
         lambda: defaultdict(list, enumerate(parts())),
         lambda: deque(parts(), 3),
+        lambda: frozendict(zip(["a", NOT_SET, frozendict(b=1)], [*parts(), []], strict=False)),
         lambda: [draw.random() for _ in range(100)],
         lambda: SimpleNamespace(a=new_value(draw, depth - 1)),
         lambda: Sample(new_value(draw, depth - 1)),
@@ -121,7 +124,7 @@ def new_value(draw, depth=2):
 def mutate(script, draw):
     things = [reached.thing for reached in objects.walk({"": script}, 10_000)]
     thing = draw.choice([*things, script])
-    shareable = [other for other in things[1:] if not isinstance(other, tuple)]  # no tuple is to contain itself
+    shareable = [other for other in things[1:] if not isinstance(other, objects.FROZEN)]  # none is to contain itself
     value = draw.choice(shareable or [0]) if draw.random() < 0.2 else new_value(draw)
     match thing:
         case torch.Tensor():
@@ -173,6 +176,20 @@ def test_after_any_changes_a_replacement_has_the_same_values(seed):
         assert described(replacement.replace(rank), {}) == described(rank.script, {})
         replacement.held.apply(rank.held.encode())
         rank = replacement
+
+
+@pytest.mark.parametrize("between", [[1], [1, 3]])
+def test_an_entry_that_changes_back_arrives_though_each_commit_lags_by_a_capture(between):
+    rank = Rank(entries=[])
+    waiting = deque()
+    for entries in [1, 2], between, [1, 2], [1, 2], [1, 2], [1, 2]:
+        rank.script.entries[:] = entries
+        waiting.append((rank.values.capture(), [*map(str, entries)]))
+        if len(waiting) > 2:
+            capture, expected = waiting.popleft()
+            rank.held.apply(capture.encode())
+            rank.values.commit(capture)
+            assert rank.held.records["entries"].entries == expected
 
 
 def test_what_never_changes_is_never_captured():

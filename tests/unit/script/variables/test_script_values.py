@@ -13,7 +13,7 @@ import random
 import sys
 import threading
 from contextlib import ExitStack
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -65,6 +65,10 @@ class Record:
 
 class Slots:
     __slots__ = ("value",)
+    EMPTY = sentinel("EMPTY")
+
+
+NOT_SET = sentinel("NOT_SET")
 
 
 def closure(value):
@@ -84,6 +88,10 @@ HOLDERS = {  # how to make one, and how to set its value
     "dataclass": (Record, lambda holder, value: setattr(holder, "value", value)),
     "slots": (with_slots, lambda holder, value: setattr(holder, "value", value)),
     "closure": (closure, lambda holder, value: setattr(holder.__closure__[0], "cell_contents", value)),
+    "in a frozendict": (
+        lambda value: frozendict(record=Record(value)),
+        lambda holder, value: setattr(holder["record"], "value", value),
+    ),
     "in a tuple": (lambda value: (1, Record(value)), lambda holder, value: setattr(holder[1], "value", value)),
 }
 VALUES = [  # before and after
@@ -98,6 +106,11 @@ VALUES = [  # before and after
     (Phase.WARM, Phase.MAIN),
     (None, datetime.datetime(2026, 1, 2)),
     ((1, 2), (1, (2, "x"))),
+    (frozendict(a=1), frozendict(a=2)),
+    (None, frozendict({NOT_SET: [torch.ones(2)]})),
+    (0.5, NOT_SET),
+    (NOT_SET, Slots.EMPTY),
+    (t"", t"loss {0.5!r:>9}"),
     ({1}, {1, (3, "x")}),
     ([], [one / 3 for one in range(100_000)]),
     ({"a": 1, "b": 2}, {"b": 2, "c": [torch.ones(2)]}),
@@ -168,6 +181,75 @@ def test_what_is_not_sent_is_named(capsys):
     _, newcomer = after_replay(lambda: SimpleNamespace(best=None, count=0), compute, ScriptState.NAME)
     assert newcomer.count == 0
     assert "keeps its own best, count," in capsys.readouterr().err
+
+
+def test_a_sentinel_that_another_process_can_not_find_is_named(capsys):
+    def compute(script):
+        script.best = sentinel("NOT_SET")
+
+    _, newcomer = after_replay(lambda: SimpleNamespace(best=0), compute, events=[])
+    assert newcomer.best == 0
+    assert "keeps its own best," in capsys.readouterr().err
+
+
+LAZY_SCRIPT = """
+lazy import absent
+lazy import lazy_counts
+lazy from absent.module import function
+lazy from lazy_history import Phase, history, note
+phase = None
+"""
+LAZY_MODULES = {
+    "lazy_counts": "count = 0",
+    "lazy_history": "import enum\nPhase = enum.Enum('Phase', 'WARM')\nhistory = []\ndef note(x): history.append(x)",
+}
+
+
+@pytest.fixture
+def lazy_script(tmp_path, monkeypatch):
+    """Makes the roots of a script as a new process has them."""
+    for name, text in LAZY_MODULES.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def modules():
+        return {f"{name}:": sys.modules[name] for name in LAZY_MODULES if name in sys.modules}
+
+    def forget():
+        for name in LAZY_MODULES:
+            sys.modules.pop(name, None)
+
+    def make():
+        forget()
+        script = ModuleType("script")
+        exec(LAZY_SCRIPT, vars(script))
+        return script, lambda: {"": script, **modules()}
+
+    monkeypatch.setattr("elaswave.script.variables.objects.script_modules", modules)
+    yield make
+    forget()
+
+
+def test_lazy_imports_are_carried_out_only_where_another_process_has_used_them(lazy_script, capsys):
+    survivor, roots = lazy_script()
+    changes = Changes(ScriptState.SHARE)
+    changes.begin(roots(), ())
+    undo = Undo(roots())
+    assert [*roots()] == [""]
+    exec("lazy_counts.count += 3; note(0.5); history.append(1.5)", vars(survivor))
+    assert undo.put_back() == []
+    survivor.phase = survivor.Phase.WARM
+    stored = states.as_text(changes.stored(roots(), ()), 1 << 20)
+
+    newcomer, roots = lazy_script()
+    changes = Changes(ScriptState.SHARE)
+    changes.begin(roots(), ())
+    changes.restore(states.from_text(stored), roots(), (), Recorder(()))
+    newcomer.note(2.5)
+    assert (newcomer.lazy_counts.count, newcomer.history) == (3, [0.5, 1.5, 2.5])
+    assert newcomer.phase is newcomer.Phase.WARM
+    assert capsys.readouterr().err == ""
+    assert not changes.lost
 
 
 def test_a_list_of_the_loggers_that_a_process_has_made_is_no_loss(capsys, monkeypatch):
