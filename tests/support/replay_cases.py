@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import textwrap
+import threading
 import traceback
 import types
 from pathlib import Path
@@ -79,8 +80,8 @@ CASES = {
     # -- values
     "plain": Case(FIRST),
     "next_in_range": by_next(FIRST, "for k in range(80, 0, -2): step = next(steps); yield k, step"),
-    "next_in_ranges": by_next(
-        FIRST, "for j in range(8):\n for k in range(5): step = next(steps); yield 7 * j + k, step"
+    "next_in_ranges": by_next(  # the inner loop's first end is new code
+        ONCE, "for j in range(8):\n for k in range(5): step = next(steps); yield 7 * j + k, step"
     ),
     "next_in_bar": by_next(
         FIRST, f"{SILENT_BAR}\nfor j, k in enumerate(tqdm(range(40), file=sink)): step = next(steps); yield j + k, step"
@@ -307,12 +308,13 @@ def inspect_regularly(every: int = INSPECTED_EVERY) -> None:
 
 def main(folder: Path, names: list[str]) -> None:
     import torch
-    import tqdm  # noqa: F401
+    import tqdm
 
     import elaswave.engines.loop.engine
     import elaswave.job  # noqa: F401
 
     torch.optim.SGD([torch.nn.Parameter(torch.ones(1))]).step()  # imports, which each fork would repeat
+    tqdm.tqdm.set_lock(threading.RLock())  # its own is a semaphore, which a fork would be told to have leaked
     inspect_regularly()
     gc.freeze()  # or each fork would copy all pages
     outcomes = {}

@@ -147,7 +147,7 @@ class Variables:
 
     def points_up_to(self, last: Point) -> list[Point]:
         """Return the points of the snapshots up to `last`, oldest first, as plain values."""
-        return sorted((step, int(place)) for step, place in self._snapshots if (step, place) <= last)
+        return sorted((step, Place(place).value) for step, place in self._snapshots if (step, place) <= last)
 
     def _taking_each(self, points: Iterable[Point]) -> Iterator[Point]:
         """Yield each point with the variables as the loop began, and take its snapshot when the caller has set them."""

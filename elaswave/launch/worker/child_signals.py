@@ -14,7 +14,7 @@ from functools import cache, partial
 from multiprocessing import forkserver
 from pathlib import Path
 from types import FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.base import linux
 from elaswave.base.clock import SYSTEM
@@ -91,7 +91,7 @@ def signal_log_of(pid: int) -> SignalLog:
 def _extend_to_fork_server() -> None:
     """Have the fork server of `multiprocessing` ignore the worker's signals, too, unless it is running already."""
     LOADER_SERVER.check()
-    server = forkserver._forkserver  # type: ignore[attr-defined]
+    server: Any = forkserver._forkserver
     server._preload_modules = [*dict.fromkeys([*server._preload_modules, SERVER_MODULE])]
 
 

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import get_worker_info
+from torch.utils.data._utils import worker
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
@@ -180,7 +181,7 @@ class Lane:
     def _take_shards(self) -> Any:
         """Return the part of the stream with this reader's shards, and keep `datasets` from splitting it again."""
         STREAM_SHARDS.check()
-        torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
+        worker._worker_info = None  # otherwise `datasets` would split the shards again
         if get_worker_info() is not None:
             reason = f"can't be read in loader processes with torch {torch.__version__}"
             raise NotElastic("loader", type(self._data).__name__, reason, "set num_workers=0")

@@ -15,6 +15,7 @@ import torch
 from torch.optim import Optimizer
 
 from elaswave.base.log import worker_log
+from elaswave.base.user_code import module_of
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json, gather_rows
 from elaswave.config import ScriptState
@@ -402,7 +403,7 @@ def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
     """
     assert value.holder is not None
     holder = value.holder.thing
-    module = str((holder if type(holder) is FunctionType else type(holder)).__module__)
+    module = (holder.__module__ or "") if type(holder) is FunctionType else module_of(type(holder))
     is_of_library = module not in ("builtins", "types") and not objects.is_of_script(module)
     return is_of_library and not _is_computed(change, value)
 

@@ -219,7 +219,8 @@ def _form_of_code(thing: Any, seen: Seen) -> Any:
         if is_of_script(name) or is_of_product(name) or name == "sys":  # whose streams and hooks libraries replace
             return None
         # A package gets a variable for each submodule that is imported, which a replay does when it needs it.
-        return hash(tuple(id(part) for part in variables.values() if type(part) is not types.ModuleType))
+        imports = types.ModuleType, types.LazyImportType
+        return hash(tuple(id(part) for part in variables.values() if type(part) not in imports))
     return NotImplemented
 
 

@@ -77,6 +77,18 @@ def test_loops_over_tables_and_streams_that_lose_workers_have_the_bits_of_one_pr
     assert bits(shown) == bits(alone("tables")) != set(), shown
 
 
+@pytest.mark.slow
+def test_a_script_with_lazy_imports_has_the_same_bits_after_a_failure_and_a_resume(tmp_path: Path):
+    script = str(ROOT / "tests/support/scripts/lazy_script.py")
+    saving = {"EVERY_STEPS": "5", "KEEP": "9", "FOLDER": str(tmp_path / "saved")}
+    variables = {f"ELASWAVE_CHECKPOINT_{name}": value for name, value in saving.items()}
+    shown = run_to_end(tmp_path, 2, [script], variables | {"ELASWAVE_SPARES": "1"}, faults=[([1], "forward", 6)])
+    healthy = warm.run([script], timeout_s=150)
+    resumed = warm.run([script], timeout_s=150, ELASWAVE_CHECKPOINT_RESUME=str(tmp_path / "saved/step-00000010"))
+    assert bits(shown) == bits(healthy.stdout) == bits(resumed.stdout) != set(), (shown, healthy, resumed)
+    assert "keeps its own" not in shown + resumed.stderr
+
+
 @pytest.mark.smoke
 def test_workers_are_killed_while_a_newcomer_is_given_the_state(job: TrainJob, tmp_path: Path):
     """Somebody kills a worker of a running loop; its successor dies as it is given the state, and so does the giver."""
