@@ -53,7 +53,8 @@ class _UnfilledBuffer(torch.Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Skip the operation by which FSDP2 copies gradients into this buffer, and run all others."""
-        return None if str(func) == "fsdp.chunk_cat" else super().__torch_function__(func, types, args, kwargs)
+        is_packing = str(func) == "fsdp.chunk_cat_mixed_dtype"
+        return None if is_packing else super().__torch_function__(func, types, args, kwargs)
 
 
 class FSDPReduceScatter(ReduceScatter):
