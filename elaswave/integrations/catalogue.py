@@ -27,7 +27,8 @@ ADD_ON = AddOn(
     launchers=(("accelerate", "launch"),),
     rank_at_import=frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics"}),
     direct_use=re.compile(
-        rb"^[ \t]*(?:from[ \t]+accelerate\b(?!\.(?:logging|utils)\b)|import\b.*\baccelerate\b)", re.MULTILINE
+        rb"^[ \t]*(?:lazy[ \t]+)?(?:from[ \t]+accelerate\b(?!\.(?:logging|utils)\b)|import\b.*\baccelerate\b)",
+        re.MULTILINE,
     ),
     uses_compiler=re.compile(rb"\bdeepspeed\.initialize\b"),
     creates_group=re.compile(rb"\bdeepspeed\.init\w*\b"),

@@ -68,7 +68,7 @@ _USES_COMPILER = re.compile(
 """Matches source code that makes torch import its compiler: compilation, recomputed activations, and these wrappers."""
 _PROCESS_GROUP_VARIABLES = frozenset({"LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"})
 """Variables for process groups, which scripts set for processes of their own; no import depends on them."""
-_IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
+_IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:lazy[ \t]+)?(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
 _CREATES_GROUP = re.compile(rb"\b(?:init_process_group|init_device_mesh)\b")
 _SETS_NAMED = frozenset({"setdefault", "pop", "putenv", "unsetenv"})
 _SETS_ANY = frozenset({"update", "clear", "load_dotenv"})

@@ -224,7 +224,7 @@ def evaluate(key, kill=""):
 accelerator = Accelerator(cpu=True)
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
-loaders = DataLoader(torch.randn(24, 4), 4), DataLoader(Shuffled(), 4, num_workers=1)
+loaders = DataLoader(torch.randn(24, 4), 4), DataLoader(Shuffled(), 4, num_workers=1, multiprocessing_context="fork")
 model, optimizer, loader, validation = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), *loaders)
 evaluate("first")
 for epoch in range(3):

@@ -304,8 +304,9 @@ def with_accelerate(case):
     return net, []
 
 
-for case in os.environ["CASES"].split(","):
-    net, counts = globals()[f"with_{FRAMEWORK}"](case)
-    weight = net.layer.weight.full_tensor() if IS_SHARDED else net.layer.weight
-    if dist.get_rank() == 0:
-        os.write(1, f"RESULT {case} = {json.dumps([counts, weight.tolist()])};\n".encode())
+if __name__ == "__main__":  # the processes of a loader import this file
+    for case in os.environ["CASES"].split(","):
+        net, counts = globals()[f"with_{FRAMEWORK}"](case)
+        weight = net.layer.weight.full_tensor() if IS_SHARDED else net.layer.weight
+        if dist.get_rank() == 0:
+            os.write(1, f"RESULT {case} = {json.dumps([counts, weight.tolist()])};\n".encode())

@@ -123,6 +123,7 @@ def test_a_script_may_import_an_elastic_class_itself_after_all(name: str):
         ("# start it with elaswave run", False),
         ("import torch, elaswave as ew", True),
         ("def main():\n    from elaswave.integrations.transformers import Trainer", True),
+        ("lazy import elaswave", True),
         ("import mine", True),
     ],
 )
@@ -130,6 +131,15 @@ def test_a_script_that_imports_elaswave_itself_is_left_alone(text, elastic, tmp_
     (tmp_path / "mine.py").write_text("import elaswave")
     (tmp_path / "train.py").write_text(text)
     assert StartedScript([str(tmp_path / "train.py")]).imports.uses_elaswave is elastic
+
+
+@pytest.mark.parametrize(
+    ("text", "is_used"),
+    [("lazy from accelerate import Accelerator", True), ("lazy from accelerate.utils import set_seed", False)],
+)
+def test_a_lazy_import_of_accelerate_counts_as_a_plain_one(text, is_used, tmp_path):
+    (tmp_path / "train.py").write_text(text)
+    assert StartedScript([str(tmp_path / "train.py")]).imports.uses_framework is is_used
 
 
 def test_lightning_takes_the_devices_of_the_whole_job_in_each_worker(monkeypatch: pytest.MonkeyPatch):

@@ -139,14 +139,14 @@ class JobGroup(ElasticProcessGroup):
     size = getSize
 
     # pyrefly: ignore [bad-override]
-    def allgather_into_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
+    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         """Gather each input into its output, one after another. DTensor gathers through this method."""
-        self.check("allgather_base")
+        self.check("all_gather_single")
         return self.run(partial(_for_each, ElasticProcessGroup.all_gather_single), (outputs, inputs, opts))
 
     # pyrefly: ignore [bad-override]
-    def reduce_scatter_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        self.check("reduce_scatter_base")
+    def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
+        self.check("reduce_scatter_single")
         return self.run(partial(_for_each, ElasticProcessGroup.reduce_scatter_single), (outputs, inputs, opts))
 
     def send(self, tensors: Any, dstRank: int, tag: int = 0) -> dist.Work:
