@@ -4,9 +4,11 @@ Scripts save under `if int(os.environ.get("LOCAL_RANK", -1)) == 0:`, or store th
 that is read in the setup counts as a question for the main worker, whose failure then needs a successor.
 """
 
+import multiprocessing.util
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -23,11 +25,12 @@ from elaswave.launch.worker.node_client import given_local_rank
 
 RANK_VARIABLES = Patch(
     name="rank-variables",
-    replaces=("os:environ",),
+    replaces=("os:environ", "multiprocessing.util:spawnv_passfds"),
     reads=("sys:_getframe",),
     reason=(
         "A framework that found `LOCAL_RANK` would create a process group, and a script that missed it would not save. "
-        "So `os.environ` gets a subclass that answers only the script's own code."
+        "So `os.environ` gets a subclass that answers only the script's own code. The interpreters that "
+        "`multiprocessing` starts, as for a loader, run the script's first lines again, and get the variables."
     ),
     tested="python",
     switch="`elasticity.script_state=explicit`: the script doesn't find `LOCAL_RANK` either.",
@@ -49,6 +52,27 @@ def install() -> None:
     RANK_VARIABLES.check()
     plain: Any = type(os.environ)
     os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": _reading_with(plain.__getitem__)})
+    util: Any = multiprocessing.util
+    util.spawnv_passfds = partial(_start_with_variables, util.spawnv_passfds)
+
+
+def _start_with_variables(start: Callable[..., int], *arguments: Any) -> int:
+    """Start an interpreter for `multiprocessing` with the hidden variables that the script sees; return its pid."""
+    names = [name for name in SHOWN if name in hidden_variables and name not in os.environ]
+    for name in names:
+        os.putenv(name, _hidden_value(name))  # `os.environ` doesn't notice that
+    try:
+        return start(*arguments)
+    finally:
+        for name in names:
+            os.unsetenv(name)
+
+
+def _hidden_value(name: str) -> str:
+    """Return the value that the script sees of a variable in `hidden_variables`."""
+    if name == "LOCAL_RANK":
+        return "0" if os.environ.get("RANK") == "0" or GPUS_OF_RANKS in os.environ else given_local_rank()
+    return hidden_variables[name]
 
 
 def follow_reads(ask_for_main: Callable[[], object]) -> None:
@@ -75,9 +99,7 @@ def _reading_with(read: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
             return "0"
         if name not in hidden_variables or name in environment:
             return read(environment, name)
-        if name == "LOCAL_RANK":
-            return "0" if environment.get("RANK") == "0" or GPUS_OF_RANKS in environment else given_local_rank()
-        return hidden_variables[name]
+        return _hidden_value(name)
 
     return read_for_script
 

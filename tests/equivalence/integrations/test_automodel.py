@@ -18,6 +18,7 @@ from support.torchrun_job import ROOT, TrainJob, run_to_end
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
+    pytest.mark.filterwarnings("ignore:.*invalid escape sequence:SyntaxWarning"),  # in torchao
     pytest.mark.skipif(not find_spec("nemo_automodel"), reason="see `make automodel`"),
 ]
 

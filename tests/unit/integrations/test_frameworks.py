@@ -142,6 +142,30 @@ def test_a_lazy_import_of_accelerate_counts_as_a_plain_one(text, is_used, tmp_pa
     assert StartedScript([str(tmp_path / "train.py")]).imports.uses_framework is is_used
 
 
+IN_LOADER = """
+import multiprocessing, os
+
+if __name__ == "__main__":
+    from elaswave.integrations.unedited import rank_variables
+
+    rank_variables.install()
+    rank_variables.hidden_variables.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="2", MASTER_PORT="1")
+    os.environ["RANK"] = "0"
+    process = multiprocessing.get_context("forkserver").Process()
+    process.start()
+    process.join(60)
+    os.system('echo "shell [$LOCAL_RANK]"')
+else:
+    print("loader", os.environ["LOCAL_RANK"], os.environ["LOCAL_WORLD_SIZE"], "MASTER_PORT" in os.environ, flush=True)
+"""
+
+
+def test_the_process_of_a_loader_finds_the_rank_variables_that_the_script_finds(tmp_path):
+    (script := tmp_path / "train.py").write_text(IN_LOADER)
+    done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=100, check=True)
+    assert {*done.stdout.splitlines()} == {"loader 0 2 False", "shell []"}, done.stderr
+
+
 def test_lightning_takes_the_devices_of_the_whole_job_in_each_worker(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("ELASWAVE_WORKERS", "8")
     taken = [
