@@ -10,9 +10,9 @@ from types import ModuleType
 from typing import Any
 
 from elaswave.base.add_on import AddOn
-from elaswave.base.foreign_code import signature_of
-from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError
+lazy from elaswave.base.foreign_code import signature_of
+lazy from elaswave.base.spelling import did_you_mean
 
 LAB = "elaswave.lab"
 """Package of benchmarks, the simulator and research. The product doesn't import it: its `catalogue` lists its parts."""

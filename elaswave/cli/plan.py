@@ -12,7 +12,6 @@ from rich.text import Text
 
 from elaswave.base.formatting import min_to_max, number_ranges, size
 from elaswave.base.topology import View, ViewMember
-from elaswave.cli import estimate, plan_grids
 from elaswave.cli.arguments import Parser
 from elaswave.cli.plan_memory import memory_after_failure, memory_table, runtime_bytes
 from elaswave.config import Config, DvfsBackend, load
@@ -28,6 +27,7 @@ from elaswave.engines.pipeline.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError
 from elaswave.state.zero import snapshot_ring
 from elaswave.state.zero.interleaved_layout import Layout, diff
+lazy from elaswave.cli import estimate, plan_grids
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

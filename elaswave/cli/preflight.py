@@ -12,18 +12,18 @@ from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
 from elaswave.config.training import Source
-from elaswave.engines.pipeline import footprint
-from elaswave.engines.pipeline.data import files, sources
-from elaswave.engines.pipeline.models.shape import shape_of
-from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.faults import hosts as virtual_hosts
-from elaswave.faults import scenario
 from elaswave.launch import launch_settings
 from elaswave.launch.agent.started_script import StartedScript
-from elaswave.reports import sinks
 lazy from elaswave.base import device
 lazy from elaswave.communicator import torch_group
+lazy from elaswave.engines.pipeline import footprint
+lazy from elaswave.engines.pipeline.data import files, sources
+lazy from elaswave.engines.pipeline.models.shape import shape_of
+lazy from elaswave.engines.pipeline.planner.scheduler import check_stages
+lazy from elaswave.faults import scenario
+lazy from elaswave.reports import sinks
 
 PORT_MAX = 65535
 DRIVER = Path("/dev/nvidia0")  # as in `device`, which imports torch
