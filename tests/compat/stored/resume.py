@@ -90,8 +90,7 @@ AS_BEFORE = {
     "pipeline_1e123c04": ("--training.clip_norm=1.0",),
     "documents_1e123c04": ("--data.source=tokens", "--data.path=joined.bin"),
 }
-"""Runs whose result was corrected since, with the settings that ask for the earlier one; see README.md. The stored bits
-then show that step, weights, optimizer and place in the data are those of the checkpoint."""
+"""Runs whose result was corrected since, with the settings that ask for the earlier one; see README.md."""
 WARNING = "the checkpoint is of an earlier release"
 BY_AUTO = {"changing_5d33b065", "changing_python315"}
 """`auto` resumes these, so it must know their script again."""
