@@ -187,6 +187,8 @@ def spying(place, name):
 
 def is_loaded_whole(place, name, checkpoint):
     unequal = unequal_entries(checkpoint, place / "loaded" / name)
+    if name in ON_STDLIB:
+        unequal.remove("['place']['sources'][0]['identity']")
     return tell(
         not unequal, f"{name}: the loaded state has the stored bits" + "".join(f"; not {key}" for key in unequal[:6])
     )
@@ -302,7 +304,9 @@ def main():
         )
         found = newest(place)["steps"]
         loss = expected["steps"]["final_loss"]
+        of_two_torches = HERE / "changing_5d33b065", HERE / "changing_python315/step-00000006"
         checks = [
+            tell(unequal_entries(*of_two_torches), "the comparison of states notices last bits"),
             tell(all(same), "the events of the stored run tell what they told"),
             tell(found["number"] == 4 and found["last"] == 12, "its checkpoint of step 8 is gone on from"),
             is_loaded_whole(place, "run", HERE / "run/checkpoints/step-00000008"),

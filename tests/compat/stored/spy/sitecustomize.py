@@ -23,13 +23,13 @@ def write_loaded_state(member):
         write(saver._part(member.step, shards.layout, shards.index, 0, shard.scalars, "spy"), shard.tensors, path)
 
 
-def watch_first_forward(_):
+def watch_first_step(_):
     from elaswave.core.member import Member
 
     part = Member.part
 
     def first_part(member, name, **fields):
-        if name == "forward":
+        if name in ("forward", "reduce", "vote"):  # a worker that waits for mates has no forward pass
             Member.part = part
             write_loaded_state(member)
         return part(member, name, **fields)
@@ -37,4 +37,4 @@ def watch_first_forward(_):
     Member.part = first_part
 
 
-AfterImport(["elaswave.core.member"], watch_first_forward).begin()
+AfterImport(["elaswave.core.member"], watch_first_step).begin()
