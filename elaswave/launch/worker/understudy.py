@@ -24,7 +24,7 @@ from elaswave.base import background_writes
 from elaswave.base.clock import Deadline
 from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.log import worker_log
-from elaswave.base.processes import fork_with_threads
+from elaswave.base.processes import command_of, fork_with_threads
 from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.worker import arrival, hidden_output
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
@@ -34,6 +34,8 @@ ADOPTION_S = 30.0
 POLL_S = 0.002
 SHARED_BYTES_MAX = 256 << 20  # of shared memory, of which a copy gets one of its own
 HARMLESS_THREADS = ("elaswave-heartbeat", background_writes.THREAD_NAME, "tqdm_monitor")
+RESOURCE_TRACKER = "from multiprocessing.resource_tracker import"
+"""The command of the process that a lock of `multiprocessing`, such as tqdm's, starts. A fork starts its own."""
 NO_COPIES_MARK = "no-copies"  # a file in the run folder: the user knows why there are none
 
 _agent_connection: socket.socket | None = None
@@ -109,7 +111,8 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
     if names := [thread.name for thread in threads if thread.name not in HARMLESS_THREADS]:
         return f"it has threads that a fork would lack ({', '.join(names)})"
     with contextlib.suppress(OSError):
-        if any(path.read_text() for path in Path("/proc/self/task").glob("*/children")):
+        children = (int(pid) for path in Path("/proc/self/task").glob("*/children") for pid in path.read_text().split())
+        if not all(command_of(pid)[-1].startswith(RESOURCE_TRACKER) for pid in children):
             return "it has processes of its own, which a fork would lack"
     if write_sandbox.has_temporary_files():
         return "it has temporary files, which it would change or remove under a fork"

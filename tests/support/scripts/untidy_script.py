@@ -16,6 +16,7 @@ from support.replaced import await_members
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, TensorDataset
+from tqdm import tqdm
 
 import elaswave as ew
 
@@ -25,6 +26,7 @@ os.write(open_past_sandbox(bytes(OUT / "starts"), os.O_WRONLY | os.O_APPEND | os
 
 torch.manual_seed(0)
 inputs = torch.randn(96, 4)
+tqdm.get_lock()  # as any progress bar does; it starts the resource tracker of `multiprocessing`
 targets = inputs.prod(1, keepdim=True)
 loader = DataLoader(TensorDataset(inputs, targets), 4, shuffle=True)
 extra = itertools.cycle(DataLoader(TensorDataset(inputs[:20], targets[:20]), 4))
