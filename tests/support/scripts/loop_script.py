@@ -421,4 +421,5 @@ def main():
     sys.stdout.write(f"bits {found.hexdigest()[:16]}\n")
 
 
-main()
+if __name__ == "__main__":
+    main()

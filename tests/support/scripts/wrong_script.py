@@ -39,7 +39,8 @@ if HABIT == "faulty" and os.environ.get("LOCAL_RANK") == "1":
 torch.manual_seed(0)
 inputs = torch.randn(512, 16)
 data = TensorDataset(inputs, (inputs @ torch.randn(16, 4)).argmax(1))
-loader = DataLoader(data, batch_size=8, shuffle=True, num_workers=int(os.environ.get("LOADERS", "0")))
+processes = {"num_workers": 1, "multiprocessing_context": "fork"} if os.environ.get("LOADERS") == "1" else {}
+loader = DataLoader(data, batch_size=8, shuffle=True, **processes)
 if HABIT == "unseeded":
     torch.seed()
 model = nn.Sequential(nn.Linear(16, 48), nn.ReLU(), nn.Dropout(0.1), nn.Linear(48, 48), nn.ReLU(), nn.Linear(48, 4))

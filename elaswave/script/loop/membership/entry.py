@@ -1,5 +1,6 @@
 """The way of a worker into a loop: it sets the loop up, replays what it has missed, and joins the others."""
 
+import sys
 from collections import abc
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -43,6 +44,17 @@ OTHER_DIGITS = (
 )
 
 
+def _refuse_import_of_script() -> None:
+    """Raise ConfigError if `multiprocessing` is importing the script for a new process, which would train anew."""
+    module = sys.modules.get("__mp_main__")
+    if module is not None and module is not sys.modules["__main__"] and module.__name__ == "__mp_main__":
+        why = (
+            "trains when a new process imports it, as a loader's does; put the training under `if __name__ == "
+            '"__main__":`, or give the DataLoader multiprocessing_context="fork"'
+        )
+        raise ConfigError("the script", sys.argv[0], why)
+
+
 class LoopEntry:
     """Brings this worker to the first step that it trains in each loop.
 
@@ -68,6 +80,7 @@ class LoopEntry:
         Returns the position that the script has loaded from a checkpoint of its own, if any.
         """
         loop = self._loop
+        _refuse_import_of_script()
         if loop.status.is_in_step:
             reason = "begins inside another training loop"
             remedy = "evaluate with job.share(loader), or end the first loop before"

@@ -1,6 +1,7 @@
 """The processes of a script's loader end with the loop that needs them: nobody waits for them later."""
 
 import gc
+import runpy
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from elaswave.base import processes
+from elaswave.errors import ConfigError
 from elaswave.launch.worker import child_signals
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
@@ -97,3 +99,10 @@ def test_those_of_a_fork_server_outlast_a_signal_to_all_but_not_their_worker(tmp
             processes.kill_session(worker.pid)
     assert worker.returncode == -signal.SIGKILL, errors
     assert len({worker.pid, *map(int, shown.split())}) == 3, errors
+
+
+def test_a_script_without_a_guard_trains_nothing_when_such_a_process_imports_it():
+    net = nn.Linear(2, 2)
+    script = "for step in job.steps(loader): raise AssertionError"
+    with joined(net) as job, pytest.raises(ConfigError, match='`if __name__ == "__main__":`'):
+        runpy._run_module_code(script, {"job": job, "loader": DataLoader(DATA)}, "__mp_main__")
