@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import sys
 lazy from colorsys import hsv_to_rgb
 
 import torch
@@ -49,7 +50,8 @@ def main():
             if number >= 7:
                 await_members(job, int(os.environ.get("WORLD_SIZE", "1")))
         next(steps, None)
-    print("bits", hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest()[:12], flush=True)
+    digest = hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest()[:12]
+    sys.stdout.write(f"bits {digest}\n")
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ runs make the same calls.
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, SupportsInt
 
 KEY = "loader_epochs"  # in a checkpoint
 
@@ -35,7 +35,7 @@ class LoaderEpochs:
     def epoch_of(self, loader: int) -> int:
         return self._epochs.get(loader, 0)
 
-    def set_epoch(self, loader: int, epoch: int) -> None:
+    def set_epoch(self, loader: int, epoch: SupportsInt) -> None:
         self._epochs[loader] = int(epoch)
         if self._interrupted == loader:
             self._interrupted = None

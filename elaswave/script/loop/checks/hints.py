@@ -50,7 +50,7 @@ class Hints:
 
     def is_due(self, topic: str) -> bool:
         """Return whether `tell` would warn of this topic, so that a caller can skip a costly check otherwise."""
-        return self._is_for_script and self.notices.is_due(topic) and bool(self._status.is_main)
+        return self._is_for_script and self.notices.is_due(topic) and self._status.is_main
 
     def tell(self, topic: str, text: str) -> None:
         """Warn once of a topic, if the script calls `job.steps` itself."""

@@ -4,6 +4,7 @@ import csv
 import itertools
 import logging
 import re
+import sys
 import time
 from contextlib import ExitStack
 from datetime import UTC, datetime
@@ -223,3 +224,19 @@ def test_a_logger_may_collect_objects_that_cannot_be_sent(tmp_path, capfd):
     assert script(tmp_path, patience=3, loggers=[History(SimpleNamespace)])[1] == 4
     assert script(tmp_path, "--checkpoint.resume=auto", loggers=[History(SimpleNamespace)])[1] == 8
     assert "rows" not in capfd.readouterr().err
+
+
+def test_a_resumed_run_has_the_variables_of_a_module_that_the_loop_has_imported(tmp_path, monkeypatch):
+    (tmp_path / "lazy_steps.py").write_text("seen = []\ndef note(job, held): seen.append(job.step)")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(
+        "elaswave.script.variables.objects.script_modules",
+        lambda: {"lazy_steps:": sys.modules["lazy_steps"]} if "lazy_steps" in sys.modules else {},
+    )
+
+    def seen(folder, *words):
+        exec("lazy import lazy_steps\ndef more(*arguments): lazy_steps.note(*arguments)", variables := {})
+        script(tmp_path / folder, *words, more=variables["more"])
+        return sys.modules.pop("lazy_steps").seen
+
+    assert seen("whole") == seen("branch", f"--checkpoint.resume={tmp_path}/whole/step-00000003") == [*range(1, 9)]
