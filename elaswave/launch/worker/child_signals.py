@@ -22,7 +22,7 @@ from elaswave.base.patches import Patch
 
 LOADER_SERVER = Patch(
     name="loader-server",
-    reads=("multiprocessing.forkserver:ForkServer._preload_modules",),
+    reads=("multiprocessing.forkserver:_forkserver", "multiprocessing.forkserver:ForkServer._preload_modules"),
     reason=(
         "A signal to all processes of a job would end Python's fork server, and with it the loaders that a worker "
         "needs to finish its step. This adds a module to those that the server imports."

@@ -93,7 +93,8 @@ NOT_RELIED_ON = {
     # treated specially where they occur, and not missed otherwise
     "integrations/interface/data_parallel.py": "_distributed",
     "base/unpickling.py": (
-        "_core _reconstruct _utils _rebuild_tensor_v2 _get_layout _load_from_bytes _state_dict_utils"
+        "_core _reconstruct _utils _rebuild_tensor_v2 _get_layout _load_from_bytes _state_dict_utils "
+        "_rebuild_tensor_v3 _frombuffer _internal"
     ),
     "script/data/own_iteration.py": "_get_iterator",
     "launch/worker/gpu_gate.py": "_get_device_properties",
