@@ -136,18 +136,6 @@ def record_event(device: torch.device) -> torch.Event:
     return event
 
 
-def untracked(tensor: torch.Tensor) -> torch.Tensor:
-    """Return an alias of a tensor for which `record_stream` does nothing, as CUDA's allocator doesn't know its storage.
-
-    NCCL's sends and receives call that, so their memory can't be reused until the device has caught up with the host.
-    That is needless if the present stream waits for them: they then use a tensor as a kernel of this stream does.
-    """
-    if not (tensor.is_cuda and tensor.numel()):
-        return tensor
-    storage: Any = tensor.untyped_storage()[:]  # a slice keeps the whole alive
-    return tensor.new_empty(0).set_(storage, tensor.storage_offset(), tensor.shape, tensor.stride())
-
-
 EVENT_POLL_S = 2e-4  # interval at which a thread looks whether a device has finished
 NOTIFIER_CLOSE_S = 2.0  # the thread may be stuck in the driver of a failed device
 

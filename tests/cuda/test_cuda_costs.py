@@ -41,4 +41,4 @@ def test_a_pipeline_gives_nccl_larger_blocks_than_the_host(tmp_path):
 
 
 def test_exchanged_gradients_are_freed_however_far_the_host_is_ahead(alone):
-    assert numbers(alone, "ours", "plain") == [0, 4 << 20]
+    assert numbers(alone, "ours", "held") == [0, 2 << 20]

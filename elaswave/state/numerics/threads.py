@@ -108,11 +108,11 @@ def is_strictness_ours() -> bool:
 def any_kernels() -> Generator[None]:
     """Allow nondeterministic kernels in this context, in all threads of this process."""
     mode = torch.get_deterministic_debug_mode()
-    torch.set_deterministic_debug_mode(0)
+    torch._C._set_deterministic_algorithms(False)  # the public call would import the compiler, and change its setting
     try:
         yield
     finally:
-        torch.set_deterministic_debug_mode(mode)
+        torch._C._set_deterministic_algorithms(mode > 0, warn_only=0 < mode < STRICT)
 
 
 def has_idle_core(workers: int) -> bool:

@@ -77,7 +77,7 @@ def overlap():
     workers = SimpleNamespace(rank=0, size=2, shift=shift)
     for name, exchange in (
         ("ours", lambda rows: _all_to_all_gradients(workers, rows, 1.0)),
-        ("plain", lambda rows: shift([(0, rows)], [(0, torch.empty_like(rows))])),
+        ("held", lambda rows: rows.record_stream(torch.cuda.Stream())),
     ):
         exchange(torch.ones(2, 1 << 18, device="cuda"))
         statistics = torch.cuda.memory_stats()

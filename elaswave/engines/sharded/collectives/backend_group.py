@@ -18,7 +18,6 @@ from functools import partial
 
 import torch
 
-from elaswave.base.device_copies import untracked
 from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Messages
 from elaswave.communicator.torch_group import TorchGroup
@@ -123,8 +122,8 @@ class BackendGroup:
 
     def _all_to_all(self, x: torch.Tensor) -> Sequence[torch.Tensor]:
         """Exchange equal parts of a flat tensor among all ranks, and return this worker's part from each rank."""
-        outgoing = untracked(x).view(self.size, len(x) // self.size)
-        incoming = untracked(torch.empty_like(outgoing)).unbind()
+        outgoing = x.view(self.size, len(x) // self.size)
+        incoming = torch.empty_like(outgoing).unbind()
         incoming[self.rank].copy_(outgoing[self.rank])
         peers = self._group.peer_ranks
         self.shift([(peer, outgoing[peer]) for peer in peers], [(peer, incoming[peer]) for peer in peers])

@@ -23,7 +23,7 @@ from torch import nn
 
 from elaswave.base.allocation import scratch
 from elaswave.base.device import CPU
-from elaswave.base.device_copies import PendingRead, Read, untracked
+from elaswave.base.device_copies import PendingRead, Read
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded.fsdp.dtensors import contiguous_strides, dtensor_like, gradient_of, local_shard_of
@@ -112,12 +112,12 @@ def _all_to_all_gradients(
         flat_gradients = flat_gradients.float()
     received = flat_gradients.new_empty(flat_gradients.shape)
     weights = flat_gradients.new_full((workers.size,), 1.0 if weight is None else weight, dtype=torch.float32)
-    outgoing = untracked(
+    outgoing = (
         flat_gradients.new_zeros(flat_gradients.shape[1]).expand_as(flat_gradients)
         if weight is None
         else flat_gradients
     ).unbind()
-    incoming = untracked(received).unbind()
+    incoming = received.unbind()
     by_rank = weights.split(1)
     incoming[workers.rank].copy_(outgoing[workers.rank])
     peers = [rank for rank in range(workers.size) if rank != workers.rank]
