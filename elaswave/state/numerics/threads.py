@@ -14,7 +14,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 
 from elaswave.base.device import CPU, REPRODUCIBLE_WORKSPACES, WORKSPACE
@@ -149,9 +148,6 @@ def flush(on: bool, device: torch.device = CPU) -> None:
 
     New threads and processes inherit the setting; torch's existing threads are set one by one.
     """
-    if on:
-        for kind in (np.float32, np.float64):
-            np.finfo(kind)  # numpy inspects the smallest numbers once; older versions warn if they are zero then
     if not torch.set_flush_denormal(on) and on:
         raise ConfigError(SETTING, "flush", "this processor can't flush denormals to zero; use 'keep'")
     if device != CPU:

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.config import Config
+from elaswave.errors import BenchError
 from elaswave.lab.bench import train
 from elaswave.lab.bench.harness import jobs
 from elaswave.lab.bench.harness.jobs import FaultKind, InjectedFault, LoggedJob, Processes, RecoveryCost
@@ -253,6 +254,10 @@ class TorchftJob(LoggedJob):
         f"left out: torchft, which needs an environment of its own, in {ENVIRONMENT}; in a clone, `make torchft` "
         "installs it for .venv/bin/elaswave"
     )
+    NO_TRACE = (
+        "torchft trains a trace of the model, and this one has none: its layers must take tensors of fixed shapes, "
+        "and not branch on their values, as those of transformers do"
+    )
 
     @classmethod
     def is_installed(cls) -> bool:
@@ -279,7 +284,10 @@ class TorchftJob(LoggedJob):
         (folder / EVENTS_FOLDER).mkdir()
         shutil.copy(self.SCRIPT, folder)
         words, variables = train.program(self._program, self._config, folder)
-        jobs.run_python("tracing the model for torchft", ["-m", *words], jobs.START_TIMEOUT_S, folder, **variables)
+        try:
+            jobs.run_python("tracing", ["-m", *words], jobs.START_TIMEOUT_S, folder, **variables)
+        except BenchError as error:
+            raise BenchError(f"{self.NO_TRACE}\n{error}") from error
         address = folder / "lighthouse"
         args = ["lighthouse", str(address), json.dumps(self._lighthouse)]
         processes.start("lighthouse.process", self.SCRIPT.stem, args, self._in_environment)

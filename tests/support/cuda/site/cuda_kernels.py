@@ -19,7 +19,7 @@ MIX_DEVICES = {"copy_", "_foreach_copy_", "index", "_index_put_impl_"}
 driver = ctypes.CDLL("libcuda.so.1")
 # torch releases Python's lock around its kernels; extensions such as flash-attn keep it.
 launch = (ctypes.PyDLL("libcuda.so.1") if os.environ.get("STAND_IN_KEEPS_LOCK") else driver).stand_in_launch
-library = torch.library.Library("aten", "IMPL")
+libraries = {namespace: torch.library.Library(namespace, "IMPL") for namespace in ("aten", "fsdp")}
 
 
 def host_alias(tensor):
@@ -127,16 +127,27 @@ def kernel_for(name, operation):
     return kernel
 
 
+def hide_triton():
+    """Its kernels can't run, so libraries must not find it.
+
+    With None in `sys.modules`, Python would fail to format the error of importing one of its modules.
+    """
+    finder = sys.path_importer_cache[os.path.dirname(torch.__path__[0])]
+    find_spec = finder.find_spec
+    finder.find_spec = lambda name, target=None: None if name == "triton" else find_spec(name, target)
+
+
 def register():
     """torch calls this when it is imported."""
     with warnings.catch_warnings(action="ignore"):  # about replacing kernels
         for full_name in {*torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"), "aten::copy_"}:
-            name, _, overload = full_name.removeprefix("aten::").partition(".")
-            if full_name.startswith("aten::") and name not in LAUNCH_NOTHING:
-                operation = getattr(getattr(torch.ops.aten, name), overload or "default")
+            namespace, _, rest = full_name.partition("::")
+            name, _, overload = rest.partition(".")
+            if namespace in libraries and name not in LAUNCH_NOTHING:
+                operation = getattr(getattr(getattr(torch.ops, namespace), name), overload or "default")
                 if not operation.is_view:
-                    library.impl(operation, kernel_for(name, operation), "CUDA")
-    sys.modules["triton"] = None  # its kernels can't run, so libraries must not find it
+                    libraries[namespace].impl(operation, kernel_for(name, operation), "CUDA")
+    hide_triton()
     logging.getLogger("torch.utils.flop_counter").disabled = True  # it would say so in each process
     torch.backends.cudnn.enabled = False
     for backend in ("flash", "mem_efficient", "cudnn"):

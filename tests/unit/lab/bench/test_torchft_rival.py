@@ -20,6 +20,7 @@ SMALL = {"layers": 2, "width": 8, "heads": 2, "sequence_length": 16}
 CONFIGS = {
     "gpt": {"model": SMALL | {"dropout": 0.1}},
     "tied, without dropout": {"model": SMALL | {"tied": True, "dropout": 0.0}},
+    "encoder": {"model": SMALL | {"name": "encoder"}, "data": {"source": "masked"}},
     "sleeping": {
         "model": {"name": f"{fixed_time_layers.__name__}:OnDevice", "layers": 3},
         "data": {"source": f"{fixed_time_layers.__name__}:Numbers"},
