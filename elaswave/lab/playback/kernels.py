@@ -29,6 +29,7 @@ MAP_NORESERVE = 0x4000
 PLACEHOLDER = 2.0**-10  # every float that is read from the device; integers are 0
 ALLOCATIONS = {"empty", "empty_like", "new_empty", "empty_strided", "new_empty_strided"}
 WITHOUT_KERNEL = {"_unsafe_view", "set_", "resize_", "record_stream", "_wrap_tensor_autograd"}
+WITHOUT_KERNEL |= {"record_grad_output_stream"}
 WRITE_ONLY = {"zero_", "fill_", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full"}
 COPIES = {"copy_", "_foreach_copy_"}
 

@@ -24,6 +24,7 @@ class Stream:
     """A stand-in for a GPU stream, which writes its dependencies and waits to the trace."""
 
     device = DEVICE
+    stream_id = device_index = device_type = 0  # FSDP2 passes these to an operation that does nothing on GPUs
 
     def __init__(self, *_: object, number: int | None = None, **__: object) -> None:
         self.number = TRACE.new_stream() if number is None else number
@@ -42,6 +43,9 @@ class Stream:
 
     def __exit__(self, *_: object) -> None:
         TRACE.stream = self._outer.pop()
+
+    def is_capturing(self) -> bool:
+        return False
 
     def wait_stream(self, other: Stream) -> None:
         """Record that this stream's next operation waits for all that is queued in `other` so far."""
