@@ -6,7 +6,15 @@ AUTOMODEL_KILLS, as `1:save_model:3`: that rank is killed after this part of the
 import os
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
+
+with suppress(ImportError):
+    import triton
+
+    # A kernel of Automodel's LoRA is tuned by an argument that it lacks, which Triton refuses at the import.
+    _autotune = triton.autotune
+    triton.autotune = lambda configs, key, **more: _autotune(configs, [name for name in key if name != "S"], **more)
 
 import nemo_automodel.components.models.deepseek_v3.model
 import nemo_automodel.components.models.qwen3_moe.model  # noqa: F401
@@ -15,6 +23,7 @@ from nemo_automodel.cli.app import main
 from nemo_automodel.components.checkpoint.checkpointing import Checkpointer
 from nemo_automodel.components.checkpoint.lifecycle import CheckpointLifecycle
 from nemo_automodel.recipes.llm import train_ft  # noqa: F401
+from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
 
 CPU = torch.device("cpu")
 
@@ -41,6 +50,7 @@ def kill_after(rank, method, step):
     setattr(kind, method, run)
 
 
+FSDPParam.to_accumulated_grad_if_needed = lambda _: None  # Automodel wraps this method, which torch has removed
 torch.cuda.current_device = lambda: CPU
 torch.cuda.reset_peak_memory_stats = lambda: None
 torch.cuda.max_memory_allocated = lambda: 0
