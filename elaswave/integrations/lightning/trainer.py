@@ -352,7 +352,8 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if is_script_calling():
             return super().broadcast(obj, src)
         is_name = isinstance(obj, str | Path) and role.is_in_setup  # such as that of the checkpoints' folder
-        return type(obj)(launched.name_of_main_worker(f"{obj}")) if is_name else obj
+        kind: Any = type(obj)
+        return kind(launched.name_of_main_worker(str(obj))) if is_name else obj
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over the ranks if the script asks, or within a validation by ranks.

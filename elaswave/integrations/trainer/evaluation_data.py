@@ -236,7 +236,7 @@ def _loader_of_rank(own_loader: Any, rank: int, ranks: int) -> DataLoader:
 
 def _with_last_marked(rounds: Iterator[RoundData]) -> Generator[RoundData]:
     """Yield the rounds with `is_last` set on the last one, for which this reads one round ahead."""
-    for round_data, following in pairwise(chain(rounds, [NO_BATCH])):
+    for round_data, following in pairwise(chain[Any](rounds, [NO_BATCH])):
         yield round_data._replace(is_last=following is NO_BATCH)
 
 
