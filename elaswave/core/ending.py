@@ -230,8 +230,8 @@ def exit_if_failed() -> None:
 
     The job doesn't fail earlier for that, as the script may save the model itself.
     """
-    # `sys.last_value` is set if the script has ended with an exception, whose status must stay.
-    if (why := failures_at_exit.get(os.getpid())) is None or getattr(sys, "last_value", None) is not None:
+    # `sys.last_exc` is set if the script has ended with an exception, whose status must stay.
+    if (why := failures_at_exit.get(os.getpid())) is None or getattr(sys, "last_exc", None) is not None:
         return
     error = LaunchError(f"the training has finished, but {why}")
     exit_report.exit_with(error)

@@ -24,7 +24,7 @@ from elaswave.launch.agent.started_script import PYTHON, StartedScript
 WAIT_S = 150
 SHOW = """\
 import atexit, json, logging, os, signal, sys, warnings, numpy, torch
-atexit.register(lambda: print("at exit:", repr(getattr(sys, "last_value", None)), file=sys.stderr))
+atexit.register(lambda: print("at exit:", repr(getattr(sys, "last_exc", None)), file=sys.stderr))
 main = sys.modules["__main__"]
 print(json.dumps({
     "argv": sys.argv, "orig_argv": sys.orig_argv, "path": sys.path, "file": __file__, "name": __name__,

@@ -266,7 +266,7 @@ def release_job(job: Job) -> None:
 def _end_script() -> None:
     """End the held job at the script's exit, and warn if a failed rank may have left work unfinished."""
     _release_held_job()
-    if (membership := interim_membership()) is not None and getattr(sys, "last_value", None) is None:
+    if (membership := interim_membership()) is not None and getattr(sys, "last_exc", None) is None:
         world.tasks.review_at_exit(membership)
 
 
@@ -282,7 +282,7 @@ def _release_held_job() -> None:
     job, _held_job = _held_job, None
     if job is None:
         return
-    error = getattr(sys, "last_value", None)  # the error that ended the script, if any
+    error = getattr(sys, "last_exc", None)  # the error that ended the script, if any
     membership = job.member.interim_membership
     if error is None and membership is not None and membership.has_state and not job._has_begun:
         membership.client.finish()  # the training before was the script's last

@@ -54,7 +54,7 @@ def _report() -> None:
     The worker ends as if nobody had caught the error. If its training has gone on or is safely over, it only warns.
     """
     refusal = next((noted for noted in reversed(_noted) if is_caught_by_script(noted.error)), None)
-    has_uncaught_error = getattr(sys, "last_value", None) is not None
+    has_uncaught_error = getattr(sys, "last_exc", None) is not None
     if refusal is None or has_uncaught_error or not exit_report.is_worker():
         return
     is_over = this_worker.has_finished and not this_worker.may_fall_back

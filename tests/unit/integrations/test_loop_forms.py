@@ -178,7 +178,7 @@ def test_any_other_loop_is_refused_with_its_line(form, two_workers, tmp_path, mo
     accelerator = two_workers()
     with pytest.raises(ConfigError, match=re.escape(cause)) as refusal:
         run(accelerator, 1, loop, tmp_path / "script.py")
-    monkeypatch.setattr(sys, "last_value", refusal.value, raising=False)  # as when it has ended the script
+    monkeypatch.setattr(sys, "last_exc", refusal.value, raising=False)  # as when it has ended the script
     accelerator.end_training()
     marked = [number for number, line in enumerate(f"{SETUP}{loop}".splitlines(), 1) if line.endswith("# here")]
     assert f"at script.py:{marked[0] if marked else ''}" in str(refusal.value)
@@ -212,5 +212,5 @@ def test_fabric_passes_its_batches_on_and_refuses_the_same_loops(monkeypatch):
     batches = iter(loader)
     with pytest.raises(ConfigError, match=r"at test_loop_forms\.py.*next\(\)") as refusal:
         fabric.backward(model(next(batches)).sum())
-    monkeypatch.setattr(sys, "last_value", refusal.value, raising=False)
+    monkeypatch.setattr(sys, "last_exc", refusal.value, raising=False)
     launched.release_job(fabric.strategy.job)

@@ -219,7 +219,7 @@ class ResumeWatch:
 
     def _delete_backups(self) -> None:
         """Delete the backups of the files that the script has replaced before its first step, unless it has failed."""
-        if hasattr(sys, "last_value"):  # the script has failed, and its next start needs them
+        if hasattr(sys, "last_exc"):  # the script has failed, and its next start needs them
             return
         while self._kept:
             with contextlib.suppress(OSError):

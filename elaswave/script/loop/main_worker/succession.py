@@ -290,8 +290,8 @@ class Successor(SuccessorRole):
 
         This runs after the script's handlers, which close its logs, as the job may end once the survivor has heard it.
         """
-        # Python sets `sys.last_value` after an uncaught exception.
-        if self.is_main and self._pid == os.getpid() and not hasattr(sys, "last_value"):
+        # Python sets `sys.last_exc` after an uncaught exception.
+        if self.is_main and self._pid == os.getpid() and not hasattr(sys, "last_exc"):
             self._answer(has_ended=True)
 
 
