@@ -115,7 +115,8 @@ PIPELINE_INTERNALS = Patch(
         "torch._subclasses:FakeTensorMode",
         "torch.nn:Module.{_apply, _call_impl, _compiled_call_impl}",
         "torch.nn.modules._functions:BackwardHookFunction._backward_cls._forward_cls",
-        "torch:{Tensor._is_view, _C._autograd, _C._autograd._get_creation_meta, _C._FunctionBase._sequence_nr}",
+        "torch:{Tensor._is_view, _C._autograd._get_creation_meta, _C._FunctionBase._sequence_nr}",
+        "torch._C:_autograd",
         "torch.autograd:_get_sequence_nr",
     ),
     reason=(

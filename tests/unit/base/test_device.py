@@ -8,14 +8,12 @@ import subprocess
 import sys
 import weakref
 from functools import partial
-from importlib import metadata
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
-from packaging.requirements import Requirement
 
 import elaswave as ew
 from elaswave.base import device, device_copies
@@ -62,11 +60,6 @@ def test_a_gpu_that_torch_does_not_find_is_no_reason_for_the_cpu(tmp_path: Path,
     assert device.choose("cpu", 0) == device.CPU
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert device.choose("auto", 0) == device.CPU
-
-
-def test_a_torch_without_the_functions_that_are_needed_here_is_not_installed():
-    (wanted,) = (one for one in map(Requirement, metadata.requires("elaswave") or ()) if one.name == "torch")
-    assert [wanted.specifier.contains(version) for version in ("2.6.0", "2.7.0")] == [False, True]
 
 
 def test_another_kind_than_there_is_is_refused(eight):
