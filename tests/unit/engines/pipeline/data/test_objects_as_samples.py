@@ -55,9 +55,11 @@ class Drawing(IterableDataset):
 
 @pytest.mark.parametrize("processes", [0, 1])
 def test_a_streams_own_generator_does_not_depend_on_which_batches_a_worker_has_computed(processes):
+    context = "fork" if processes else None  # torch can't send a generator to another process
+
     def read_as(rank):
         data = Drawing()
-        batches = batches_of(data, num_workers=processes)
+        batches = batches_of(data, num_workers=processes, multiprocessing_context=context)
         values = []
         for number in range(3):
             data.generator.manual_seed(10 * number + rank)  # as a loop does for each of its batches
