@@ -158,11 +158,12 @@ def test_snapshots_by_size_are_the_default_ones():
     assert snapshot.contenders(from_mapping({}))[snapshot.DEFAULT].snapshot == from_mapping({}).snapshot
 
 
-def test_sleeping_layers_follow_a_simulated_clock_and_nothing_else_does(monkeypatch):
+def test_sleeping_layers_follow_a_simulated_clock_and_nothing_else_does(monkeypatch, request):
     monkeypatch.setattr(fixed_time, "DEVICE", fixed_time.Device())
     governor = Governor(from_mapping({"dvfs": {"backend": "simulated"}}), Recorder())
     throughput_jobs._follow_clock(governor)
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=[0]))
+    request.addfinalizer(governor.close)
     assert governor.throttled(nullcontext, CPU, lambda: None) is nullcontext
     assert fixed_time.DEVICE.clock_slowdown() == 1
     monkeypatch.setattr(Governor, "slowdown", 0.9)
