@@ -53,7 +53,7 @@ def send_weights():
 torch.manual_seed(0)
 policy = nn.Sequential(nn.Embedding(10, 32), nn.Linear(32, 10), nn.LogSoftmax(dim=-1))
 optimizer = torch.optim.Adam(policy.parameters(), lr=1e-2)
-# "fork", as from Python 3.14 on a loader's process would otherwise run this whole file again
+# "fork", as a loader's process would otherwise run this whole file again
 process = {"num_workers": 1, "prefetch_factor": 2, "multiprocessing_context": "fork"}
 loader = DataLoader([*range(10)] * 2000, batch_size=4, shuffle=True, collate_fn=ask, **process)
 

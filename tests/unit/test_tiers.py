@@ -1,7 +1,6 @@
 """Every test belongs to one target of the Makefile, and runs with pinned packages."""
 
 import re
-import sys
 from collections import Counter
 from importlib import metadata
 from unittest import mock
@@ -74,7 +73,6 @@ def required_by(name: str, extras: set[str], seen: set[tuple[str, str]]) -> None
                     required_by(canonicalize_name(needed.name), needed.extras, seen)
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the pins are for Python 3.11")
 def test_all_that_the_tests_install_is_pinned():
     seen = set()
     required_by("elaswave", {"dev", "docs"}, seen)

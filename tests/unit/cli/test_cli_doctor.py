@@ -73,7 +73,7 @@ def test_a_good_machine_has_nothing_to_mend():
         ("torch", Level.WARNING, {"torch": "2.17.0+cu130"}),
         ("torch", Level.FAILURE, {"torch": None}),
         ("torch", Level.FAILURE, {"torch": None, "torch_problem": "libstdc++.so.6: cannot open shared object file"}),
-        ("torch", Level.FAILURE, {"torch_problem": "install torch 2.7 or newer"}),
+        ("torch", Level.FAILURE, {"torch_problem": "install a newer torch"}),
         ("torchrun plug-in", Level.FAILURE, {"handlers": ("c10d",)}),
         ("torchrun's agent", Level.WARNING, {"missing_torch_names": ("TailLog is gone",)}),
         ("C libraries", Level.FAILURE, {"libraries_problem": "not compiled"}),
