@@ -34,7 +34,7 @@ demo: .venv/.stamp-run  ## train, kill a worker, and see the run go on bit for b
 	@$(BIN)/elaswave demo
 
 check: .venv/.stamp-dev docs  ## check style, types, layers and the manual, and run the tests that start no processes
-	@$(PYTEST) -n 2 --max-jobs 62 -m 'not processes and not slow' tests/test_architecture.py tests/simulation tests/unit
+	@$(PYTEST) -n 2 --max-jobs 20 -m 'not processes and not slow' tests/test_architecture.py tests/simulation tests/unit
 
 test: .venv/.stamp-dev  ## kill a worker of each engine, and compare with a healthy run
 	@$(PYTEST) -n 2 --max-jobs 30 -m 'smoke and not slow' tests/equivalence

@@ -43,13 +43,11 @@ def test_a_file_in_memory_has_its_name_and_is_not_inherited():
     os.close(descriptor)
 
 
-@pytest.mark.parametrize("command", NEED_LINUX)
-def test_commands_on_macos_end_with_one_sentence(command):
-    code = f"{AS_ON_MACOS}\nfrom elaswave.cli.main import main\nraise SystemExit(main([{command!r}]))"
+def test_commands_on_macos_end_with_one_sentence():
+    code = f"{AS_ON_MACOS}\nfrom elaswave.cli.main import main\nprint(*(main([word]) for word in {NEED_LINUX}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
-    (line,) = done.stderr.splitlines()
-    assert done.returncode == 1
-    assert SENTENCE in line
+    assert done.stdout.split() == ["1"] * len(NEED_LINUX)
+    assert [SENTENCE in line for line in done.stderr.splitlines()] == [True] * len(NEED_LINUX)
 
 
 @pytest.mark.parametrize("script", ["import elaswave; elaswave.join()", "import elaswave.auto"])
