@@ -289,11 +289,14 @@ def test_a_forked_agent_compares_its_workers_with_its_own_environment(job: ToyJo
     assert "is forked: True" in job.output(agent)
 
 
-def test_an_agent_forks_its_workers_and_their_replacements(job: ToyJob):
-    job.torchrun(1, environment={"ELASWAVE_FORK_SERVER": "1"})
-    since = 0
+def test_an_agent_forks_its_workers_and_their_replacements_and_removes_their_semaphores(job: ToyJob):
+    job.torchrun(1, environment={"ELASWAVE_FORK_SERVER": "1", "TOY_LOCK": "1"})
+    since, semaphores = 0, []
     for _ in range(2):
         pid = job.wait_joined([0], since)[0]
         assert "forked_worker" not in Path(f"/proc/{pid}/cmdline").read_text(), "it has an interpreter of its own"
+        assert not any(path.exists() for path in semaphores)
+        semaphores = [*Path("/dev/shm").glob(f"sem.*-{pid}-*")]
+        assert semaphores
         since = job.mark()
         os.kill(pid, signal.SIGKILL)

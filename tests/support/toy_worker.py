@@ -3,7 +3,7 @@
 Environment: TOY_EVENTS (a FIFO for JSON lines), TOY_STOP (the job is done once this file exists), TOY_STAYS (members
 end only once this file exists, too), TOY_FAIL (exit 1 at once),
 TOY_COMING (tell which ranks are coming, after every message), TOY_PAUSE (members leave once this file exists, and new
-processes don't join).
+processes don't join), TOY_LOCK (hold a lock of `multiprocessing`, as tqdm does).
 """
 
 from elaswave.launch import bootstrap, start
@@ -12,6 +12,7 @@ if __name__ == "__main__":
     start.start()
 
 import json
+import multiprocessing
 import os
 import select
 import sys
@@ -25,6 +26,7 @@ from elaswave.launch import write_sandbox
 from elaswave.launch.worker.node_client import NodeClient
 
 LOOK_S = 0.02
+LOCK = multiprocessing.Lock() if "TOY_LOCK" in os.environ else None
 
 
 def tell(event: str, **fields: object) -> None:

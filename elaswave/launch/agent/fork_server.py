@@ -43,7 +43,7 @@ from elaswave.launch import bootstrap
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.started_script import PROGRESS, PYTHON, UNKNOWN_VARIABLE, StartedScript
 from elaswave.launch.launch_settings import COUNTS_WITH_NVML
-from elaswave.launch.worker import exit_report, hidden_output, late_compiler
+from elaswave.launch.worker import exit_report, hidden_output, late_compiler, semaphores
 from elaswave.launch.worker.exit_report import NODE_SOCKET
 from elaswave.launch.worker.sandbox_hooks import FOLDER_VARIABLE
 
@@ -318,6 +318,7 @@ class ForkServerLoop:
             except SystemExit:
                 for worker in self._workers:
                     kill_session(worker.pid)
+                    semaphores.remove(worker.pid)
                 raise
             if self._is_usable and not imports_would_differ(
                 self._environment, request["environment"], self._variables_read

@@ -45,7 +45,7 @@ from elaswave.launch.launch_settings import (
 )
 from elaswave.launch.restarts import resumes
 from elaswave.launch.restarts.board import SharedProgress
-from elaswave.launch.worker import arrival, gpu_gate
+from elaswave.launch.worker import arrival, gpu_gate, semaphores
 from elaswave.launch.worker.late_compiler import COMPILER
 from elaswave.launch.worker.original_modules import OriginalModules
 from elaswave.launch.worker.script_facts import FACTS_VARIABLE, ScriptFacts, facts_about, original_of
@@ -411,6 +411,7 @@ def run(words: Sequence[str]) -> None:
     logging.getLogger("__main__").setLevel(logging.NOTSET)  # a fork of torchrun inherits the level of its logger
     _print_whole_lines()
     stacks.print_at_crash()
+    semaphores.name_after_worker()
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
     program = words[1] if words[0] == "-m" else os.path.abspath(words[0])

@@ -23,6 +23,7 @@ from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.launch_settings import HAS_SET_WORKSPACE, UNPATCHED
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.unedited.marks import Marks
+from elaswave.launch.worker import semaphores
 from elaswave.launch.worker.exit_report import ERROR_FILE
 
 
@@ -131,6 +132,7 @@ class WorkerProcess(SubprocessHandler):
         self.child.begin_kill()  # a process that was just forked leads no session yet
         kill_session(self.pid)  # before it is reaped: until then its pid can't be reused
         self.child.kill()
+        semaphores.remove(self.pid)
         self.mailbox.close()
         self.marks.record()
         write_sandbox.remove_abandoned_folders()

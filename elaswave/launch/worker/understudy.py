@@ -26,7 +26,7 @@ from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.log import worker_log
 from elaswave.base.processes import command_of, fork_with_threads
 from elaswave.launch import bootstrap, write_sandbox
-from elaswave.launch.worker import arrival, hidden_output
+from elaswave.launch.worker import arrival, hidden_output, semaphores
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 ADOPTION_SOCKET = "ELASWAVE_ADOPTION_SOCKET"  # name of the socket at which the agent adopts copies
@@ -189,6 +189,7 @@ def _be_adopted(agent_connection: socket.socket) -> None:
         time.sleep(POLL_S)
     os.setsid()
     bootstrap.die_with_parent(agent)
+    semaphores.name_after_worker()
     os.environ.update({**request, arrival.SPARE: "1", bootstrap.WORKER_PID: str(os.getpid())})
     write_sandbox.begin_copy(stdout, stderr)
     send_message(agent_connection, {"pid": os.getpid()})

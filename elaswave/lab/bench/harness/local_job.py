@@ -15,6 +15,7 @@ from typing import NamedTuple, Self
 
 from elaswave.base import linux
 from elaswave.base.clock import Deadline
+from elaswave.base.processes import kill_session
 from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.secret import VARIABLE, job_secret
 from elaswave.control.service.node import NodeService
@@ -26,7 +27,7 @@ from elaswave.launch.agent.fork_server import SCRIPT_MODULES, AdoptedProcess, Fo
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.mailbox import Mailbox
-from elaswave.launch.worker import arrival, successor
+from elaswave.launch.worker import arrival, semaphores, successor
 from elaswave.reports.history import History
 from elaswave.reports.runs import read_history
 from elaswave.run.event_files import JsonlSink
@@ -226,7 +227,9 @@ class LocalJob:
         pid = next((pid for descriptor, pid in pids.items() if descriptor in ready), None)
         if pid is None:
             return None
+        kill_session(pid)  # as an agent does
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        semaphores.remove(pid)
         self.statuses.append(status)
         self._mailboxes.pop(pid).close()
         local_rank = self.running.pop(pid)
