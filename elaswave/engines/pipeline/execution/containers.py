@@ -19,7 +19,7 @@ Nesting = Any
 """The index of a tensor, a list of `SCALAR` and a value, or a list of a container's name and its parts."""
 SCALAR = "="
 SCALARS = (type(None), bool, int, float, str)
-BUILT_IN = (tuple, list, dict, OrderedDict, SimpleNamespace, torch.Size)
+BUILT_IN = (tuple, list, dict, frozendict, OrderedDict, SimpleNamespace, torch.Size)
 
 _classes_by_name: dict[str, type] = {kind.__name__: kind for kind in BUILT_IN}
 
@@ -56,7 +56,7 @@ def build(nesting: Nesting, tensors: Sequence[torch.Tensor]) -> Any:
     if issubclass(kind, tuple | list):
         return tuple.__new__(kind, parts) if hasattr(kind, "_fields") else kind(parts)  # type: ignore[bad-argument-type]
     items = dict(zip(parts[::2], parts[1::2], strict=True))
-    if issubclass(kind, dict):
+    if issubclass(kind, dict | frozendict):
         return kind(**items) if dataclasses.is_dataclass(kind) else kind(items)  # transformers' outputs are both
     value = kind.__new__(kind)  # type: ignore[no-matching-overload]  # `__post_init__` has run already
     for key, part in items.items():
@@ -65,7 +65,7 @@ def build(nesting: Nesting, tensors: Sequence[torch.Tensor]) -> Any:
 
 
 def _items_of(container: Any) -> list[tuple[Any, Any]]:
-    if isinstance(container, dict):
+    if isinstance(container, dict | frozendict):
         return [*container.items()]
     fields = dataclasses.fields(container) if dataclasses.is_dataclass(container) else ()
     in_slots = {field.name: getattr(container, field.name) for field in fields if hasattr(container, field.name)}

@@ -54,6 +54,7 @@ def plain_loss(layers):
         lambda x: [x, None, [], 1, 1.0, True, float("-inf"), "größe", torch.Size([2, 3])],
         lambda x: Pair(x, {"a": x, 3: None, (1, 2): ()}),
         lambda x: Frozen(x, OrderedDict(b=1, a=2)),
+        lambda x: frozendict(hidden=x, scale=0.5),
         lambda x: SimpleNamespace(x=x),
         lambda x: x.topk(2),
         lambda x: None,
