@@ -91,6 +91,7 @@ def test_a_run_may_be_called_by_its_own_name(runs, monkeypatch):
         (runs / f"{began}-tuned" / "events").mkdir(parents=True)
     (runs / "20260103-000000-new").mkdir()
     monkeypatch.setenv("ELASWAVE_RUNS", str(runs))
+    monkeypatch.chdir(runs)  # the checkout may have runs, as of `make demo`
     assert find_run("tuned") == runs / "20260102-000000-tuned"
     with pytest.raises(ConfigError, match="did you mean tuned"):
         find_run("tunde")
