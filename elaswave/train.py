@@ -39,7 +39,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _train(argv: Sequence[str]) -> None:
     """Load and complete the config of the command line, and train."""
     from elaswave.config import load_command
-    from elaswave.engines.pipeline.data.sources import refuse_newer_files
+    from elaswave.engines.pipeline.data.contents import refuse_newer_files
     from elaswave.engines.pipeline.models.completion import complete
     from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
     from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, create, current_run_folder, parent_of_runs

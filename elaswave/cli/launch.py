@@ -20,7 +20,7 @@ from elaswave.cli.run import job_variables
 from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file, load
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
-from elaswave.engines.pipeline.data.sources import refuse_newer_files
+from elaswave.engines.pipeline.data.contents import refuse_newer_files
 from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.planner.scheduler import check_workers
 from elaswave.errors import ConfigError

@@ -27,6 +27,7 @@ from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.identity import former_script_digests, script_digest, versions
 from elaswave.core.member_core import MemberCore
+from elaswave.core.same_training import optimizer_settings
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, may_differ, short_path
 from elaswave.launch.stop_deadline import StopEstimate
@@ -34,14 +35,11 @@ from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Resumed
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.run_folder import first_run_folder, parent_of_runs, utc_stamp
-from elaswave.state.checkpoint import folders, migrate, pruning
+from elaswave.state.checkpoint import folders, pruning
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, changed_code, read_manifest
 from elaswave.state.checkpoint.remote import StoreError
-
-MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
-"""Optimizer options that select an implementation, and may differ between machines."""
 
 OWN_NAMES = ("step-", "training-", ".")
 """Name prefixes of the job's own files in its folder, where the script may save, too. Restarted workers must find
@@ -431,51 +429,6 @@ def writers_of(member: MemberCore, layout_number: int) -> str:
 
 
 # -- which checkpoint a run resumes from ---------------------------------------------------------------------------
-
-
-def optimizer_settings(member: MemberCore) -> dict[str, str]:
-    """Return the optimizers' initial settings, which tell apart trainings of the same model."""
-    return {
-        name: value
-        for name, value in member.identity.items()
-        if name.startswith(("optimizer.class", "optimizer.groups."))
-        and name.rpartition(".")[2].partition(" ")[0] not in MACHINE_OPTIONS
-    }
-
-
-def changed_settings(member: MemberCore, manifest: Manifest, settings: Mapping[str, str]) -> tuple[str, ...]:
-    """Describe each setting that differs from the one that a checkpoint's training began with.
-
-    Older checkpoints lack some settings, which are not compared.
-    """
-    present = {**settings, "training.seed": str(member.config.training.seed)}
-    # `manifest.made` has the `optimizer_settings` of the run that wrote the checkpoint.
-    stored = {**manifest.made, "training.seed": str(manifest.setting("training", "seed"))}
-    return tuple(
-        f"{name} = {value}, this run has {present[name]}"
-        for name, value in stored.items()
-        if name in present and present[name] not in (value, migrate.new_name(value))  # its class may have moved
-    )
-
-
-def check_saved_options(member: MemberCore, manifest: Manifest, origin: Path) -> None:
-    """Raise ConfigError if a loop's optimizer has other options than the checkpoint, whose state would replace them."""
-    changed = [text for text in changed_settings(member, manifest, optimizer_settings(member)) if "optimizer." in text]
-    if changed and not may_differ("optimizer", os.environ):
-        why = (
-            f"has {changed[0]}, and loading the optimizer would undo that change. Make it in the loop, in "
-            f"optimizer.param_groups. To go on with the saved options: {Command.of_this_job().allowing('optimizer')}"
-        )
-        raise ConfigError(RESUME_SETTING, str(origin), why)
-
-
-def why_other_training(member: MemberCore, manifest: Manifest, settings: Mapping[str, str], *, same_model: bool) -> str:
-    """Return why a checkpoint belongs to another training; empty if it doesn't. See `changed_settings`."""
-    if not same_model:
-        return "of another model"
-    if manifest.corpus and not manifest.has_data(member.data_identity, member.config):
-        return "with other data"
-    return "; ".join(changed_settings(member, manifest, settings)[:3])  # enough for a message
 
 
 def find_undamaged(

@@ -11,10 +11,8 @@ from elaswave.base.log import log
 from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import finish_step
 from elaswave.engines.pipeline.build import (
-    STEPS_KEPT,
     ConfiguredOptimizer,
     Schedule,
-    ScheduledOptions,
     WarmupCosine,
     check_squares,
     configured_groups,
@@ -24,6 +22,7 @@ from elaswave.engines.pipeline.build import (
 )
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import ModelHandle
+from elaswave.engines.pipeline.scheduled_options import STEPS_KEPT, ScheduledOptions
 from elaswave.engines.pipeline.script_optimizer import FixedOptions, ScriptOptimizer
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.state.zero import schema

@@ -17,6 +17,7 @@ from elaswave.base.splitmix import mix
 from elaswave.config import SOURCES, Config, Data, Model
 from elaswave.config.training import TOKEN_SOURCES, Source, tasks_of
 from elaswave.engines.pipeline.data.blend import Blend
+from elaswave.engines.pipeline.data.contents import digest_of
 from elaswave.engines.pipeline.data.course import Part, Tasks
 from elaswave.engines.pipeline.data.files import Tell, ignore
 from elaswave.engines.pipeline.data.held_out import Subset, hold_out
@@ -25,7 +26,6 @@ from elaswave.engines.pipeline.data.sources import (
     check_size,
     check_untrained,
     check_vocabulary,
-    digest_of,
     document_end,
     held_out_sources,
     num_samples,

@@ -1,8 +1,6 @@
 """Opens the sources that a config names, and checks them against its model and batch; without torch."""
 
 import contextlib
-import hashlib
-import os
 from collections.abc import Generator, Sequence
 from pathlib import Path
 
@@ -13,23 +11,17 @@ from elaswave.base.formatting import counted
 from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import Source
-from elaswave.engines.pipeline.data.columns import IGNORED
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
 from elaswave.engines.pipeline.data.packing import pack
 from elaswave.engines.pipeline.data.token_cache import Rows
-from elaswave.engines.pipeline.data.token_files import PROBED_SHARDS, Shards
+from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.token_folders import in_words
 from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
 from elaswave.engines.pipeline.models import hub
-from elaswave.engines.pipeline.models.completion import checkpoint_with_same_files
 from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokenizer
 from elaswave.errors import ConfigError
-from elaswave.launch.command import MAY_DIFFER, may_differ
-from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 SCAN_TOKENS = 1 << 22  # tokens to check before the run; the others are checked when they are used
-DIGEST_BLOCKS = 256
-DIGEST_BLOCK_TOKENS = 1 << 16
 
 
 def uses_model_tokenizer(config: Config) -> bool:
@@ -208,40 +200,3 @@ def check_size(config: Config, source: Source, samples: int, size: str) -> None:
     if not has_held_out_files and config.data.held_out > samples - needed:
         why = f"{value} has {size}, and one step needs {needed}; hold out at most {samples - needed}"
         raise ConfigError("data.held_out", config.data.held_out, why)
-
-
-def digest_of(tokens: np.ndarray | Shards) -> str:
-    """Return a digest of the length and of evenly spaced blocks, which cover all tokens unless there are many.
-
-    Of shards, it covers the length of each, blocks of those that a start opens, and the start of their masks.
-    """
-    parts = tokens.probed() if isinstance(tokens, Shards) else [tokens]
-    digest = hashlib.sha256(str(tokens.lengths).encode() if isinstance(tokens, Shards) and len(parts) > 1 else b"")
-    for part in parts:
-        digest.update(f"{part.dtype} {len(part)}".encode())
-        stride = max(DIGEST_BLOCK_TOKENS, -(-len(part) * len(parts) // DIGEST_BLOCKS))
-        for start in range(0, len(part), stride):
-            digest.update(np.ascontiguousarray(part[start : start + DIGEST_BLOCK_TOKENS]).data)
-    for labels in tokens.probed_labels(DIGEST_BLOCK_TOKENS) if isinstance(tokens, Shards) else ():
-        digest.update(np.flatnonzero(labels == IGNORED).data)
-    return digest.hexdigest()[:16]
-
-
-def refuse_newer_files(config: Config, run_folder: Path | None) -> None:
-    """Raise ConfigError for files of tokens that are newer than the checkpoint, if `digest_of` may miss a change."""
-    paths = [path_or_bundled(source.path) for source in trained_sources(config) if source.kind == "tokens"]
-    checkpoint = checkpoint_with_same_files(config, run_folder) if paths else None
-    if checkpoint is None or may_differ("contents", os.environ):
-        return
-    try:
-        saved_s = (checkpoint / MANIFEST_FILE).stat().st_mtime
-        files = [file for path in paths for file in files_of("tokens", path, TRAIN, ignore)]
-        stats = {file: file.stat() for file in files}
-    except ConfigError, OSError:  # reported when the data are opened
-        return
-    size_max = DIGEST_BLOCKS * DIGEST_BLOCK_TOKENS // max(1, len(files))
-    is_covered = len(files) <= PROBED_SHARDS and all(stat.st_size <= size_max for stat in stats.values())
-    if not is_covered and (newer := [file for file, stat in stats.items() if stat.st_mtime > saved_s]):
-        which = f"{newer[0]} and {len(newer) - 1:,} more files were" if newer[1:] else f"{newer[0]} was"
-        remedy = f"copy such files with their times, or set {MAY_DIFFER}=contents to go on with them"
-        raise ConfigError("checkpoint.resume", str(checkpoint), f"{which} modified after it was saved; {remedy}")

@@ -9,13 +9,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from elaswave.config import Config, Model, settings_in
+from elaswave.config import Config, Model
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import BINARY, BYTE_VOCABULARY
 from elaswave.engines.pipeline.models import hub
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import CONFIG_FILE
-from elaswave.state.checkpoint import folders, migrate
+from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import read_manifest
 lazy from elaswave.engines.pipeline.models.huggingface import read_config  # slow to import, but reads any config
 
@@ -87,29 +87,6 @@ def _earlier_commit(config: Config, run_folder: Path | None) -> str:
             if model.get("path") == config.model.path:
                 return model.get("revision", "")
     return ""
-
-
-def checkpoint_with_same_files(config: Config, run_folder: Path | None) -> Path | None:
-    """Return the checkpoint that the run is to resume from, if its training began with files of the same names."""
-    present = config.model_dump(mode="json")
-    # Among earlier runs, only those of the same training count.
-    is_searched = config.checkpoint.resume == folders.AUTO and not config.checkpoint.folder
-    with contextlib.suppress(ConfigError, OSError):  # reported when the checkpoint is loaded
-        for checkpoint in folders.candidates(config.checkpoint.resume, config.checkpoint.folder, run_folder):
-            with contextlib.suppress(ConfigError):
-                stored = settings_in(read_manifest(checkpoint).config)
-                is_same_training = not is_searched or _marks_of_training(stored) == _marks_of_training(present)
-                if is_same_training and migrate.names_of_files(stored["data"]) == migrate.names_of_files(
-                    present["data"]
-                ):
-                    return checkpoint
-    return None
-
-
-def _marks_of_training(settings: Mapping[str, Any]) -> list[Any]:
-    """Return the settings by which `checkpoint.resume = "auto"` tells trainings apart before it has their data."""
-    optimizer = settings["optimizer"]
-    return [settings["model"], settings["training"]["seed"], optimizer["name"], optimizer["lr"]]
 
 
 def _earlier_settings(config: Config, run_folder: Path | None) -> Iterator[Mapping[str, Any]]:

@@ -13,16 +13,9 @@ from elaswave.base.device import CPU, never_used_memory
 from elaswave.base.device_copies import record_event
 from elaswave.base.log import log
 from elaswave.communicator.group import Group
-from elaswave.core.checkpoints import (
-    Content,
-    changed_settings,
-    check_saved_options,
-    find_undamaged,
-    optimizer_settings,
-    print_origin,
-    why_other_training,
-)
+from elaswave.core.checkpoints import Content, find_undamaged, print_origin
 from elaswave.core.member import Member
+from elaswave.core.same_training import changed_settings, check_saved_options, optimizer_settings, why_other_training
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Checkpoint

@@ -16,8 +16,8 @@ from support.models.corpora import config_of
 import elaswave
 from elaswave.config import Config
 from elaswave.continual.classp import CLASSP
-from elaswave.core.checkpoints import changed_settings
 from elaswave.core.identity import option_texts
+from elaswave.core.same_training import changed_settings
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import migrate
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest, check_manifest, read_manifest

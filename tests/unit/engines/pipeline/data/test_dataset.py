@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.engines.pipeline.data import sources, text_files, tokens
+from elaswave.engines.pipeline.data import contents, sources, text_files, tokens
 from elaswave.engines.pipeline.data.dataset import TokenDataset, build_dataset
 from elaswave.errors import ConfigError
 
@@ -148,8 +148,8 @@ def test_identity_sees_content_and_length():
 
 
 def test_identity_of_large_data_reads_blocks_of_it(monkeypatch):
-    monkeypatch.setattr(sources, "DIGEST_BLOCKS", 4)
-    monkeypatch.setattr(sources, "DIGEST_BLOCK_TOKENS", 2)
+    monkeypatch.setattr(contents, "DIGEST_BLOCKS", 4)
+    monkeypatch.setattr(contents, "DIGEST_BLOCK_TOKENS", 2)
     tokens = np.zeros(40, np.uint16)
     before = TokenDataset(tokens, 2, 256).identity()
     tokens[5] = 1

@@ -7,7 +7,7 @@ from support.models.corpora import config_of, write_llm_c
 
 from elaswave.config import load
 from elaswave.config.schema import Checkpoint
-from elaswave.engines.pipeline.data.sources import refuse_newer_files
+from elaswave.engines.pipeline.data.contents import refuse_newer_files
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest
