@@ -43,7 +43,7 @@ class Ramp:
 def ramp_of(training: Training, step: int = 0, samples: int = 0) -> Ramp:
     """Return the batches of a training that has had so many `samples` after `step`."""
     start, increment, ramp_samples = training.rampup_batch_size or (training.train_batch_size, 1, 1)
-    num_increments = divided_up(training.train_batch_size - start, increment)
+    num_increments = max(0, divided_up(training.train_batch_size - start, increment))
     stretches = []
     while (level := samples * num_increments // ramp_samples) < num_increments:
         size = start + level * increment

@@ -332,9 +332,8 @@ class Training(Section):
         if self.train_batch_size % self.micro_batch_size:
             remedy = f"must be a multiple of training.micro_batch_size = {self.micro_batch_size}"
             raise ConfigError("training.train_batch_size", self.train_batch_size, remedy)
-        if (ramp := self.rampup_batch_size) and (len(ramp) != 3 or ramp[0] > self.train_batch_size):
-            remedy = f"give [start, increment, samples], and start with at most {self.train_batch_size} samples"
-            raise ConfigError("training.rampup_batch_size", list(ramp), remedy)
+        if (ramp := self.rampup_batch_size) and len(ramp) != 3:
+            raise ConfigError("training.rampup_batch_size", list(ramp), "give [start, increment, samples]")
         return self
 
 

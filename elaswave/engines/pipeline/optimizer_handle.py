@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from elaswave.base.log import log
+from elaswave.config import Config
 from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import finish_step
 from elaswave.engines.pipeline.build import (
@@ -22,6 +23,7 @@ from elaswave.engines.pipeline.build import (
 )
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import ModelHandle
+from elaswave.engines.pipeline.models.corrections import resumed_manifest
 from elaswave.engines.pipeline.scheduled_options import STEPS_KEPT, ScheduledOptions
 from elaswave.engines.pipeline.script_optimizer import FixedOptions, ScriptOptimizer
 from elaswave.errors import ConfigError, NotElastic
@@ -140,8 +142,9 @@ class OptimizerHandle:
             options = options_of(tiny_optimizer(make, groups), state_schema.group_scalars)
             return lambda step: options
         excluded = set(state_schema.group_scalars) - {"lr"}
-        training = self._engine.member.config.training
-        scheduled = ScheduledOptions(partial(tiny_optimizer, make, groups), schedule, training.steps, excluded)
+        config = self._engine.member.config
+        training = config.training
+        scheduled = ScheduledOptions(partial(tiny_optimizer, make, groups), schedule, _length(config), excluded)
         if not (training.train_tokens and getattr(schedule, "func", None) is WarmupCosine):
             return scheduled.at
         at_tokens = lru_cache(STEPS_KEPT)(scheduled.at)
@@ -205,6 +208,12 @@ class OptimizerHandle:
         for optimizer, rule in self._of_script:
             optimizer.check_options(rule.options(self._open_step))
         finish_step(self._engine.member)
+
+
+def _length(config: Config) -> int:
+    """Return the training's last step before the job has begun. With a length in tokens, its checkpoint decides."""
+    manifest = resumed_manifest(config) if config.training.train_tokens else None
+    return config.training.steps if manifest is None else config.last_step(manifest.step, manifest.place.samples)
 
 
 def _given_optimizers(make: Any, schedule: Any) -> list[tuple[torch.optim.Optimizer, Any]]:
