@@ -8,7 +8,7 @@ from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError
 from elaswave.launch.command import Command, may_differ
 from elaswave.state.checkpoint import migrate
-from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, numbered_like
 
 MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
 """Optimizer options that select an implementation, and may differ between machines."""
@@ -31,7 +31,7 @@ def changed_settings(member: MemberCore, manifest: Manifest, settings: Mapping[s
     """
     present = {**settings, "training.seed": str(member.config.training.seed)}
     # `manifest.made` has the `optimizer_settings` of the run that wrote the checkpoint.
-    stored = {**manifest.made, "training.seed": str(manifest.setting("training", "seed"))}
+    stored = {**numbered_like(manifest.made, settings), "training.seed": str(manifest.setting("training", "seed"))}
     return tuple(
         f"{name} = {value}, this run has {present[name]}"
         for name, value in stored.items()

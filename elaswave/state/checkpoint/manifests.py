@@ -1,8 +1,10 @@
 """The manifest that describes a checkpoint: its fields, how it is read, and whether it fits a run."""
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,8 @@ MANIFEST_BYTES_MAX = 64 << 20
 
 RESUME_SETTING = "checkpoint.resume"
 SEED_SETTING = "torch.manual_seed"  # in `Manifest.made`
+GROUP_NUMBER = re.compile(r"(?<=^optimizer\.groups\.)\d+")  # there, too
+GROUP_MEMBERS = re.compile(r"optimizer\.groups\.(\d+)\.parameters")
 MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
 """Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
 REPORTED = ("data", "training", "optimizer")
@@ -112,11 +116,12 @@ class Manifest:
 
     def continues(self, older: Manifest) -> bool:
         """Return whether this is a later step of the same training. Some scripts choose a new seed at each start."""
-        options = (self.made.keys() & older.made.keys()) - {SEED_SETTING}
+        made = numbered_like(older.made, self.made)
+        options = (self.made.keys() & made.keys()) - {SEED_SETTING}
         return (
             self.step > older.step
             and (self.corpus, self.setting("training", "seed")) == (older.corpus, older.setting("training", "seed"))
-            and all(self.made[name] == older.made[name] for name in options)
+            and all(self.made[name] == made[name] for name in options)
             and not changed_code(older.code, self.code)
         )
 
@@ -126,6 +131,21 @@ class Manifest:
 
     def to_json(self) -> str:
         return json.dumps({"format": FORMAT, **asdict(self)}, indent=1)
+
+
+def numbered_like(stored: Mapping[str, str], present: Mapping[str, str]) -> dict[str, str]:
+    """Return a value of `Manifest.made` in which each group has the number of the present one with its parameters."""
+    before, now = (
+        {found[1]: mark for name, mark in made.items() if (found := GROUP_MEMBERS.fullmatch(name))}
+        for made in (stored, present)
+    )
+    numbers = {number: number for number in before if before[number] == now.get(number)}
+    for number, other in product(before, now):
+        if before[number] == now[other] and number not in numbers and other not in numbers.values():
+            numbers[number] = other
+    free = (number for number in before | now if number not in numbers.values())
+    numbers |= {number: next(free) for number in before if number not in numbers}
+    return {GROUP_NUMBER.sub(lambda old: numbers.get(old[0], old[0]), name): text for name, text in stored.items()}
 
 
 def changed_code(stored: Mapping[str, str], present: Mapping[str, str]) -> list[str]:

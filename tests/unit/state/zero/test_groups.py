@@ -67,7 +67,11 @@ def test_groups_and_the_shapes_that_choose_them_are_the_same_however_the_model_i
         for layers in (whole, SlicedLayers(whole, model, Degrees(tensor=2)))
     )
     assert groups.spans != of_slices.spans
-    assert dict(zip(groups.group_hashes, groups.options, strict=True)) == dict(
-        zip(of_slices.group_hashes, of_slices.options, strict=True)
-    )
+    assert (groups.group_hashes, groups.options) == (of_slices.group_hashes, of_slices.options)
     assert groups.trained_hash == of_slices.trained_hash
+    rates = {weight.name: {"lr": number} for number, weight in enumerate(whole.parameter_table.parameters)}
+    groups, of_slices = (
+        groups_by_decay(layers.parameter_table.parameters, own_options=rates)
+        for layers in (whole, SlicedLayers(whole, model, Degrees(tensor=2)))
+    )
+    assert (groups.group_hashes, groups.options) == (of_slices.group_hashes, of_slices.options)
