@@ -79,7 +79,7 @@ bench: .venv/.stamp-bench  ## measure the main figures of docs/benchmarks.md
 	@$(BIN)/elaswave bench communicator --repetitions 9
 	@$(BIN)/elaswave bench snapshot --repetitions 60
 	@$(BIN)/elaswave bench migration
-	@$(BIN)/elaswave bench consistency --seed 1 --runs 20 --faults 200 --wrong 12 --healthy-steps 10000 --cost-steps 300
+	@$(BIN)/elaswave bench consistency --seed 1 --runs 20 --faults 200 --jobs 30 --wrong 12 --healthy-steps 10000 --cost-steps 300
 	@$(BIN)/elaswave bench overhead --repetitions 15 --steps 2
 	@$(BIN)/elaswave bench planner
 	@$(BIN)/elaswave bench throughput --pacing

@@ -58,7 +58,7 @@ def test_snapshot_counts_what_each_copy_costs(bench):
 
 
 def test_consistency_finds_equal_bits_and_the_faulty_processor(bench):
-    words = "consistency --runs 1 --seed 336 --faults 0 --wrong 1 --healthy-steps 30 --cost-steps 16"
+    words = "consistency --runs 1 --seed 336 --faults 0 --jobs 0 --wrong 1 --healthy-steps 30 --cost-steps 16"
     rows, targets = bench(words, "consistency.FAULTS_PER_RUN = 3", "silent_corruption.USUAL = 32, 8")
     assert rows["elaswave"]["mismatches"] == 0
     assert rows["elaswave"]["failed_runs"] == 0

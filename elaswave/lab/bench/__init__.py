@@ -5,7 +5,7 @@ generator that `configs/train/generator.toml` names. The rest is in folders:
 
 - `harness/`: what all benches use to start processes, to time them, and to report.
 - `workloads/`: the models and training loops that are timed.
-- `fault_injection/`: the parts of `consistency`.
+- `fault_injection/`, `combinations/`: the parts of `consistency`.
 - `scaling/`: the parts of `growth`.
 - `continual_learning/`: the experiments of `continual`.
 - `parts/`: the parts of the other benches.

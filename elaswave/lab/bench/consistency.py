@@ -13,10 +13,13 @@ from pathlib import Path
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Precision
 from elaswave.errors import ConfigError
+from elaswave.lab.bench.combinations.draw import Blow, job_of
+from elaswave.lab.bench.combinations.running import JobResult, run_job
 from elaswave.lab.bench.fault_injection import deviation_pretrained, silent_corruption
 from elaswave.lab.bench.fault_injection.campaign import (
     GRIDS,
     MIXTURE,
+    STEPS,
     CaseResult,
     case_of,
     reference_config,
@@ -36,16 +39,19 @@ IN_RECOVERY = 30
 FAULTS_PER_RUN = 12  # that a schedule asks for; some find nobody at the point they are for
 MORE_RUNS = 2  # as many times the runs that were asked for are done at most, until there have been enough faults
 DEVIATION_RUNS = 4
-FULL_SIZE = f"--seed 1 --runs 20 --faults {FAULTS} --wrong 12 --healthy-steps 10000 --cost-steps 300"
+DRAWN = "drawn jobs"
+FULL_SIZE = f"--seed 1 --runs 20 --faults {FAULTS} --jobs 30 --wrong 12 --healthy-steps 10000 --cost-steps 300"
 SHORT_NOTE = f"too few faults for the goals; all layouts and checks: elaswave bench consistency {FULL_SIZE}"
 COUNTS = ("kills", "hangs", "in_recovery", "leaves", "joins", "swaps", "unplanned")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--runs", type=int_at_least(1), default=RUNS, help=f"runs at least (default {RUNS})")
+    parser.add_argument("--runs", type=int_at_least(0), default=RUNS, help=f"runs at least (default {RUNS})")
     parser.add_argument("--seed", type=int, default=SEED, help=f"of the first run; others follow (default {SEED})")
     about = f"up to twice the runs, until so many workers were killed or hung (default 0; the goal is {FAULTS})"
     parser.add_argument("--faults", type=int, default=0, help=about)
+    about = "with random features, each through real signals, the loss of a node, a stop and a resume (default 1)"
+    parser.add_argument("--jobs", type=int_at_least(0), default=1, help=about)
     parser.add_argument("--wrong", type=int_at_least(0), default=1, help="runs with silent data corruption (default 1)")
     about = "in which false alarms are counted (default 0)"
     parser.add_argument("--healthy-steps", type=int_at_least(0), default=0, help=about)
@@ -60,7 +66,8 @@ def duration_s(arguments: argparse.Namespace) -> float:
     if arguments.pretrained:
         return 25 + 3 * arguments.pretrained
     runs = max(arguments.runs, min(MORE_RUNS * arguments.runs, arguments.faults / 10))
-    return 15 + 12 * runs + 8 * arguments.wrong + 0.02 * arguments.healthy_steps + 0.3 * arguments.cost_steps
+    corruption_s = 8 * arguments.wrong + 0.02 * arguments.healthy_steps + 0.3 * arguments.cost_steps
+    return 15 + 12 * runs + 45 * arguments.jobs + corruption_s
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -71,28 +78,31 @@ def run(arguments: argparse.Namespace) -> Result:
         raise ConfigError("bench", "consistency", "some runs need scikit-learn or transformers: pip install '.[bench]'")
     folder = Path(tempfile.mkdtemp(prefix="elaswave-consistency-"))
     case_results: list[CaseResult] = []
+    job_results: list[JobResult] = []
     findings = silent_corruption.Findings()
-    PROGRESS.partial_result = partial(_result, arguments, case_results, {}, findings)
+    PROGRESS.partial_result = partial(_result, arguments, case_results, job_results, {}, findings)
     try:
         campaign(folder, arguments, case_results)
         measure_silent_corruption(folder, arguments, findings)
+        draw_jobs(folder, arguments, job_results)
     finally:
-        if not any(run.failure for run in case_results):
+        if not any(run.failure for run in case_results) and not any(job.findings for job in job_results):
             shutil.rmtree(folder, ignore_errors=True)
     PROGRESS.report("deviation of other systems for the same faults")
-    return _result(arguments, case_results, deviations(case_results), findings)
+    return _result(arguments, case_results, job_results, deviations(case_results), findings)
 
 
 def _result(
     arguments: argparse.Namespace,
     case_results: Sequence[CaseResult],
+    job_results: Sequence[JobResult],
     other_systems: Measured,
     findings: silent_corruption.Findings,
 ) -> Result:
     """Build the bench's result, with counts of faults and mismatches in all and by grid, and the targets.
 
-    `case_results` has the runs with faults, `other_systems` the loss deviations of other systems, and `findings` the
-    measurements with faulty processors.
+    `case_results` has the runs with faults, `job_results` the drawn jobs, `other_systems` the loss deviations of other
+    systems, and `findings` the measurements with faulty processors.
     """
 
     def figures(runs: Sequence[CaseResult]) -> dict[str, list[int]]:
@@ -105,9 +115,12 @@ def _result(
         "failed_runs": sum(bool(run.failure) for run in case_results),
     }
     by_grid = {f"grid {grid}": [run for run in case_results if run.case.grid == grid] for grid in GRIDS}
+    of_jobs = {str(blow): sum(job.counts[blow] for job in job_results) for blow in Blow}
+    of_jobs["findings"] = sum(len(job.findings) for job in job_results)
     contenders = summary(
         {
-            OURS: {**total_counts, "loss_deviation": [run.loss_deviation for run in case_results]},
+            OURS: {**total_counts, "loss_deviation": [run.loss_deviation for run in case_results] or 0.0},
+            **({DRAWN: of_jobs} if job_results else {}),
             **{grid: figures(runs) for grid, runs in by_grid.items() if runs},
             **other_systems,
             **findings.measured(),
@@ -120,8 +133,9 @@ def _result(
         config={
             "seed": arguments.seed,
             "runs": len(case_results),
-            "steps_per_run": case_results[0].case.config.training.steps,
+            "steps_per_run": STEPS,
             "cases": {str(run.case.seed): str(run.case) for run in case_results},
+            "jobs": {str(result.job.seed): str(result.job) for result in job_results},
             "points": dict(sorted(points.items())),
         },
         contenders=contenders,
@@ -131,10 +145,12 @@ def _result(
             at_least("workers killed or hung", totals["faults"], FAULTS),
             at_least("of these during a recovery", totals["in_recovery"], IN_RECOVERY),
             at_most("elaswave: mean |loss - loss without faults|", totals["loss_deviation"].max, 0),
+            *([at_most(f"findings in {len(job_results)} {DRAWN}", of_jobs["findings"], 0)] if job_results else []),
             *findings.targets(),
         ],
         notes=[
             *(failure_report(run) for run in case_results if run.failure),
+            *(job_report(job) for job in job_results if job.findings),
             *([SHORT_NOTE] if total_counts["faults"] < FAULTS else []),
             silent_corruption.RIVAL,
         ],
@@ -160,6 +176,15 @@ def campaign(folder: Path, arguments: argparse.Namespace, case_results: list[Cas
             PROGRESS.report(summary_line(case_results[-1]))
 
 
+def draw_jobs(folder: Path, arguments: argparse.Namespace, job_results: list[JobResult]) -> None:
+    """Run jobs with random features through their signals, and append their results to `job_results`."""
+    for seed in range(arguments.seed, arguments.seed + arguments.jobs):
+        job = job_of(seed)
+        PROGRESS.report(f"drawn job {len(job_results) + 1} of {arguments.jobs}: {job}")
+        job_results.append(run_job(job, folder / f"job-{seed}"))
+        PROGRESS.report(f"seed {seed}: {'; '.join(job_results[-1].findings) or 'no finding'}")
+
+
 def measure_silent_corruption(
     folder: Path, arguments: argparse.Namespace, findings: silent_corruption.Findings
 ) -> None:
@@ -183,8 +208,14 @@ def summary_line(run: CaseResult) -> str:
 
 
 def failure_report(run: CaseResult) -> str:
-    repeat_command = f"elaswave bench consistency --runs 1 --wrong 0 --seed {run.case.seed}"
+    repeat_command = f"elaswave bench consistency --runs 1 --jobs 0 --wrong 0 --seed {run.case.seed}"
     return f"{summary_line(run)}\nagain: {repeat_command}\nevents and logs: {run.folder}\n{run.failure}"
+
+
+def job_report(result: JobResult) -> str:
+    seed = result.job.seed
+    again = f"again, at other moments: elaswave bench consistency --runs 0 --wrong 0 --seed {seed}"
+    return "\n".join([f"seed {seed} ({result.job})", again, f"events and logs: {result.folder}", *result.findings])
 
 
 def deviations(case_results: Sequence[CaseResult]) -> dict[str, dict[str, list[float]]]:

@@ -42,7 +42,7 @@ def test_what_cannot_be_measured_is_refused(words: str, told: str) -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        "consistency --runs 0",
+        "consistency --runs -1",
         "continual --parts language --seeds 2",
         "continual --parts language --model-seeds 0",
         "continual --parts language --draws -1",
