@@ -18,7 +18,7 @@ from elaswave.cli.arguments import Parser, int_at_least
 from elaswave.cli.rehearsal import rehearse
 from elaswave.cli.run import job_variables
 from elaswave.cli.trace import check_replay, run_on_trace
-from elaswave.config import Config, check_file, load
+from elaswave.config import Config, check_file, load_job
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
 from elaswave.engines.pipeline.data.contents import refuse_newer_files
 from elaswave.engines.pipeline.models.completion import complete
@@ -84,7 +84,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         overrides = [*overrides, f"--elasticity.spares={arguments.spares}"]
     if arguments.deepspeed is not None:
         overrides = [*overrides_of(arguments.deepspeed, arguments.workers, arguments.config, overrides), *overrides]
-    config = load(arguments.config, overrides)
+    config = load_job(arguments.config, overrides)
     has_explicit_folder = "folder" in config.run.model_fields_set
     parent = Path(
         config.run.folder if has_explicit_folder else os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS

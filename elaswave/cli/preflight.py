@@ -10,7 +10,7 @@ from elaswave.base import releases
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
-from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
+from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, read_toml
 from elaswave.config.training import Source
 from elaswave.errors import ConfigError
 from elaswave.faults import hosts as virtual_hosts
@@ -57,7 +57,6 @@ def check_torch(command: Sequence[str]) -> None:
 
 def check_config(config: Config) -> None:
     """Raise ConfigError for what would make every worker fail: missing data or packages, a wrong device or model."""
-    check_paths(config)
     if config.data.tokenizer and not sources.uses_model_tokenizer(config):
         check_file("data.tokenizer", config.data.tokenizer)
     for source in sources.file_sources(config):

@@ -4,7 +4,7 @@
 
 from elaswave.config.elasticity import Collectives, Elasticity, ScriptState, Transport
 from elaswave.config.layers import Dvfs, DvfsBackend, Parallelism, PolicyName, Schedule, Snapshot, ZeroLayout
-from elaswave.config.loading import check_file, check_paths, from_mapping, load, load_command, read_toml, settings_in
+from elaswave.config.loading import check_file, from_mapping, load, load_command, load_job, read_toml, settings_in
 from elaswave.config.schema import Config
 from elaswave.config.training import (
     DEEPSPEED_MODEL_NAME,

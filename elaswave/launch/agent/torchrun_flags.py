@@ -42,7 +42,7 @@ from pathlib import Path
 from elaswave.base.patches import Patch
 from elaswave.base.user_code import stack_from
 from elaswave.config import Elasticity
-from elaswave.config.loading import load, split_command
+from elaswave.config.loading import load_job, split_command
 from elaswave.errors import ConfigError
 from elaswave.launch.launch_settings import TORCHRUN_MODULE, TRAINER_MODULE, seeds_of
 from elaswave.run.run_folder import NO_ID
@@ -164,6 +164,6 @@ def name_of_program(flags: TorchrunFlags) -> str:
     name = Path(flags.training_script).stem
     if flags.module and flags.training_script == TRAINER_MODULE:
         path, overrides = split_command(flags.training_script_args, TRAINER_MODULE)
-        run = load(path, overrides).run
+        run = load_job(path, overrides).run
         name = run.name if "name" in run.model_fields_set else Path(path).stem
     return name[:NAME_MAX]

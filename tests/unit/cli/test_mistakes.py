@@ -91,10 +91,7 @@ def status_of(words: str) -> int:
             "elasticity.collectives = 'nccl'",
         ),
         ("launch my.toml --workers 2 --checkpoint.resume none", "checkpoint.resume = 'none': no such folder"),
-        (
-            "launch my.toml --workers 2 --data.path a.txt",
-            "'stdlib' reads no files; for texts, add data.source = 'text'",
-        ),
+        ("launch my.toml --workers 2 --data.path .", "'stdlib' reads no files; set data.source to 'text' for texts"),
         ("launch my.toml --workers 2 --data.source text --data.path none", "data.path = 'none': no such"),
         ("launch my.toml --workers 2 --data.source text --data.path a.txt", "data.path = 'a.txt': has 4 tokens"),
         (

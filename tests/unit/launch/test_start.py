@@ -55,4 +55,4 @@ def test_one_worker_names_the_files_that_are_left_out(tmp_path, monkeypatch, cap
         monkeypatch.setenv("RANK", rank)
         monkeypatch.setenv(FOLLOWED_VARIABLE, followed)
         split_data(config, train._tell_once)
-        assert ("1 texts; skipped: b.bin (not a text)" in capsys.readouterr().err) == says
+        assert (f"leaves out what is no data ({tmp_path}/b.bin)" in capsys.readouterr().err) == says

@@ -1,9 +1,10 @@
 """Turns chats into tokens by the model's chat template, with labels for the assistant's answers alone."""
 
+import contextlib
 import json
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from importlib import import_module
@@ -14,17 +15,29 @@ import numpy as np
 
 from elaswave.engines.pipeline.data.columns import IGNORED, Row
 from elaswave.engines.pipeline.data.documents import batches_of, common_length
-from elaswave.engines.pipeline.data.turns import ASSISTANT, CHAT, QUESTION, Message, Span, Turns
+from elaswave.engines.pipeline.data.messages import DEVELOPER, SYSTEM, Chat, chat_of, cleaned, tools_of
+from elaswave.engines.pipeline.data.turns import (
+    ANSWER,
+    ARGUMENT,
+    ASSISTANT,
+    CALL_ID,
+    CHAT,
+    NEXT_QUESTION,
+    QUESTION,
+    Message,
+    Span,
+    Turns,
+)
 from elaswave.engines.pipeline.models.tokenizer import load_with_settings
 from elaswave.errors import ConfigError
 
-MISNAMED_ANSWERS = ("ai", "bot", "gpt", "model")  # roles that other formats of chats give the assistant
-SHAREGPT_KEYS = {"from": "role", "value": "content"}
 GENERATION_MARK = re.compile(r"\{%-?\s*generation\s*-?%\}")
 TODAY = re.compile(r"""strftime_now\(\s*(["'])(.*?)\1\s*\)""")
 TEMPLATE_DATE = datetime(2024, 7, 26)  # for templates that write today's date, as tokens must be the same on any day
 TAIL_CHARACTERS = 32  # of an answer, which must be trained if the template writes them
 VARIANTS_KEPT = 64  # of a template, for other values of its variables
+SHAPES_KEPT = 4096  # of chats whose messages a template is known to write
+MARK = re.compile(r"written\d+[a-z]+\d+x")
 UNCERTAIN = (
     "its answers cannot be told from their prompts; put {% generation %} and {% endgeneration %} around each answer "
     "and its stop in the template"
@@ -67,23 +80,22 @@ def _rendered(tokenizer: Any, rows: Iterable[Row]) -> Iterator[tuple[str, Sequen
     """Yield the text of each chat, and the spans of its characters that are trained."""
     templates: dict[tuple[str, bool], ChatTemplate] = {}
     for row in rows:
-        messages = _messages_of(row)
+        chat = chat_of(row)
         try:
-            tools = _cleaned(row.columns.get("tools")) or None
-            tools = (json.loads(tools) or None) if isinstance(tools, str) else tools
-            variables = _cleaned(row.columns.get("chat_template_kwargs") or {})
+            tools = tools_of(row)
+            variables = cleaned(row.columns.get("chat_template_kwargs") or {})
             variant = repr(variables), tools is None
             if variant not in templates:
                 if len(templates) == VARIANTS_KEPT:
                     templates.popitem()
                 templates[variant] = ChatTemplate(tokenizer, variables, tools)
-            chat = templates[variant].text_and_answers(messages, tools, len(row.prompt or ()))
+            text_and_answers = templates[variant].trained(chat, tools)
         except Exception as error:  # a template may raise anything
             remedy = (
                 "" if str(error) == UNCERTAIN else "; change or remove the row, or give the tokenizer another template"
             )
             raise row.refuse(f"does not fit the chat template: {error}{remedy}") from error
-        yield chat
+        yield text_and_answers
 
 
 class ChatTemplate:
@@ -107,17 +119,90 @@ class ChatTemplate:
         except Exception:  # marks need no turns; without them, real chats are refused
             self._needs_parts = False
             self.turns = Turns(lambda messages, **options: "", ())
+        instructed = self._tried([{"role": DEVELOPER, "content": NEXT_QUESTION}, *CHAT[:2]])
+        self._knows_developer = DEVELOPER in template and NEXT_QUESTION in instructed
+        self._writes_tools: dict[object, bool] = {}  # for the shapes of chats whose messages are all written
+        arguments = json.dumps({"key": ARGUMENT})
+        self._takes_json = arguments in self._text_of_call("", arguments)
+        self._needs_json = self._takes_json and not self._text_of_call("", {"key": ARGUMENT})
+        # Some templates take the text beside a call for a thought, and so drop it once the question is answered.
+        self._writes_beside_calls = any(ANSWER in self._text_of_call(ANSWER, x) for x in (arguments, {"key": ARGUMENT}))
+
+    def trained(self, chat: Chat, tools: Sequence[Any] | None) -> tuple[str, Sequence[Span]]:
+        """Return the text of a chat, and the spans to train; raise ValueError if the template drops a part of it."""
+        messages = [self._in_own_terms(message) for message in chat.messages]
+        text, spans = self.text_and_answers(messages, tools, chat.prompt_messages, chat.skipped)
+        shape = tuple((x["role"], bool(x["content"].strip()), len(x.get("tool_calls") or ())) for x in messages)
+        if shape not in self._writes_tools:
+            self._check_messages(messages, tools)
+            if len(self._writes_tools) == SHAPES_KEPT:
+                self._writes_tools.popitem()
+            self._writes_tools[shape] = not tools or self._tried(messages, tools=None) != self._text(
+                messages, tools=tools
+            )
+        if tools and not self._writes_tools[shape]:  # unless the prompts describe them
+            prompts = "".join(message["content"] for message in messages if message["role"] != ASSISTANT)
+            if not all(tool.get("function", tool).get("name", "") in prompts for tool in tools):
+                raise ValueError("it leaves out the tools")
+        return text, spans
+
+    def _in_own_terms(self, message: Message) -> Message:
+        """Return a message with a role that the template knows, and with arguments in a form that it writes as JSON."""
+
+        def converted(_: int, function: Message) -> Message:
+            arguments = function.get("arguments", {})
+            if isinstance(arguments, str) and not self._takes_json:
+                with contextlib.suppress(ValueError):  # a tool may take code
+                    arguments = json.loads(arguments or "{}")
+            elif not isinstance(arguments, str) and self._needs_json:
+                arguments = json.dumps(arguments, ensure_ascii=False)
+            return {**function, "arguments": arguments}
+
+        if message["role"] == DEVELOPER and not self._knows_developer:
+            return {**message, "role": SYSTEM}
+        return _with_functions(message, converted)
+
+    def _check_messages(self, messages: Sequence[Message], tools: object) -> None:
+        """Raise ValueError unless the template writes each message and each call.
+
+        It may trim, escape or move a text, so each gets a mark at its end.
+        """
+        marked = [_marked(message, number) for number, message in enumerate(messages)]
+        written = set(MARK.findall(self._text(marked, tools=tools)))
+        for number, message in enumerate(messages):
+            which = f"message {number + 1} of {len(messages)}, of the role {message['role']!r}"
+            has_text, calls = message["content"].strip(), len(message.get("tool_calls") or ())
+            if any(_mark(number, "call", call) not in written for call in range(calls)):
+                raise ValueError(f"it leaves out a tool call of {which}")
+            if has_text and _mark(number, "text") not in written and not (calls and self._writes_beside_calls):
+                raise ValueError(f"it leaves out {'the text of ' * bool(calls)}{which}")
+
+    def _text_of_call(self, content: str, arguments: object) -> str:
+        """Return the text of a chat that ends with a tool call; empty if the template refuses it."""
+        call = {"type": "function", "id": CALL_ID, "function": {"name": "tool", "arguments": arguments}}
+        return self._tried([CHAT[0], {"role": ASSISTANT, "content": content, "tool_calls": [call]}])
+
+    def _tried(self, messages: Sequence[Message], **options: Any) -> str:
+        try:
+            return self._text(messages, **options)
+        except Exception:  # a template may raise anything
+            return ""
 
     def text_and_answers(
-        self, messages: Sequence[Message], tools: object, prompt_messages: int
+        self, messages: Sequence[Message], tools: object, prompt_messages: int, skipped: Collection[int] = ()
     ) -> tuple[str, Sequence[Span]]:
-        """Return the text of a chat, and what the assistant has written behind the first `prompt_messages`."""
+        """Return the text of a chat, and what the assistant has written behind the first `prompt_messages`.
+
+        The messages whose indices are `skipped` don't count.
+        """
         texts, marked = self._render(messages, tools=tools, return_assistant_tokens_mask=self._has_marks)
         text = self.turns.with_last_stop(texts[0], messages[-1])
         if self._has_marks:
             spans = [self.turns.through_stop(text, span) for span in marked[0]]
         else:
             spans = self._find_answers(text, messages, tools)
+        if skipped:
+            spans = _without(spans, messages, skipped)
         if not prompt_messages:
             return text, spans
         prompt = self._text(messages[:prompt_messages], tools=tools, add_generation_prompt=True)
@@ -127,7 +212,7 @@ class ChatTemplate:
     def _find_answers(self, text: str, messages: Sequence[Message], tools: object) -> list[Span]:
         """Return where the answers stand in the text of these messages; raise ValueError if that is uncertain."""
         # A message may quote a prompt or a stop. The answers are then found in a text that has other letters there.
-        disguised = _cleaned(messages, partial(self.turns.markers.sub, lambda marker: "_" + marker[0][1:]))
+        disguised = _with_texts(messages, partial(self.turns.markers.sub, lambda marker: "_" + marker[0][1:]))
         searched = text
         if disguised != messages:
             searched = self.turns.with_last_stop(self._text(disguised, tools=tools), messages[-1])
@@ -151,33 +236,47 @@ class ChatTemplate:
         return self._render_template([messages], **options)
 
 
-def _messages_of(row: Row) -> list[dict[str, Any]]:
-    """Return a chat's messages, those of its prompt first, each with a role and a text as its content."""
-    messages = []
-    for number, given in enumerate(_cleaned([*(row.prompt or ()), *row.value]), 1):
-        message = {SHAREGPT_KEYS.get(key, key): x for key, x in given.items()} if isinstance(given, dict) else {}
-        if not isinstance(message.get("role"), str):
-            raise row.refuse(f"has no role in message {number}; give each message a role and a content")
-        content = message.get("content", "" if message.get("tool_calls") else None)
-        if isinstance(content, list) and all(isinstance(part, dict) and "text" in part for part in content):
-            content = "".join(str(part["text"]) for part in content)
-        if not isinstance(content, str):
-            raise row.refuse(f"has no text as the content of message {number}")
-        messages.append(message | {"content": content})
-    roles = [message["role"] for message in messages]
-    if ASSISTANT not in (trained := roles[-len(row.value) :]):
-        names = ", ".join(dict.fromkeys(trained))
-        raise row.refuse(f"has no message of the role {ASSISTANT}, only of {names}; rename the role, or remove the row")
-    for number, role in enumerate(roles, 1):
-        if role != ASSISTANT and role.strip().lower() in (ASSISTANT, *MISNAMED_ANSWERS):
-            raise row.refuse(f"has the unknown role {role!r} in message {number}; call it {ASSISTANT}")
-    return messages
+def _without(spans: Sequence[Span], messages: Sequence[Message], skipped: Collection[int]) -> list[Span]:
+    """Return the spans of the answers that are not skipped; raise ValueError if a span may have both kinds."""
+    answers = [[n] for n, message in enumerate(messages) if message["role"] == ASSISTANT]
+    if len(spans) != len(answers):  # a template may join successive answers
+        runs = groupby(range(len(messages)), lambda n: messages[n]["role"] == ASSISTANT)
+        answers = [list(run) for is_answer, run in runs if is_answer]
+    verdicts = [{n in skipped for n in run} for run in answers]
+    if len(spans) != len(answers) or any(len(verdict) > 1 for verdict in verdicts):
+        raise ValueError("it doesn't keep an answer that is not to be trained apart from the others")
+    return [span for span, verdict in zip(spans, verdicts, strict=True) if True not in verdict]
 
 
-def _cleaned(value: Any, change_text: Callable[[str], str] = str) -> Any:
-    """Return a value of JSON without the keys that a table has filled with None, and with its texts changed."""
+def _with_texts(value: Any, change: Callable[[str], str]) -> Any:
+    """Return a value of JSON with its texts changed."""
     if isinstance(value, dict):
-        return {key: _cleaned(entry, change_text) for key, entry in value.items() if entry is not None}
+        return {key: _with_texts(entry, change) for key, entry in value.items()}
     if isinstance(value, list):
-        return [_cleaned(entry, change_text) for entry in value]
-    return change_text(value) if isinstance(value, str) else value
+        return [_with_texts(entry, change) for entry in value]
+    return change(value) if isinstance(value, str) else value
+
+
+def _mark(message: int, part: str, number: int = 0) -> str:
+    return f"written{message}{part}{number}x"
+
+
+def _marked(message: Message, number: int) -> Message:
+    """Return the message with this number with a mark behind its text, and in the name and arguments of each call."""
+
+    def marked(call: int, function: Message) -> Message:
+        mark = _mark(number, "call", call)
+        arguments = json.dumps({"key": mark}) if isinstance(function.get("arguments"), str) else {"key": mark}
+        return {**function, "name": f"{function.get('name')}{mark}", "arguments": arguments}
+
+    content = message["content"] + _mark(number, "text") * bool(message["content"].strip())
+    return _with_functions({**message, "content": content}, marked)
+
+
+def _with_functions(message: Message, change: Callable[[int, Message], Message]) -> Message:
+    """Return a message with the name and arguments of each call changed; `change` gets the call's index, too."""
+    calls = [
+        {**call, "function": change(n, call["function"])} if "function" in call else change(n, call)
+        for n, call in enumerate(message.get("tool_calls") or ())
+    ]
+    return {**message, "tool_calls": calls} if calls else message

@@ -1,44 +1,32 @@
-"""Reads rows from files of any format that `data.source = "datasets"` accepts, a few at a time."""
+"""Says what a row trains, by its columns."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from enum import StrEnum
-from functools import partial
-from importlib import import_module
+from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 
-from elaswave.base.plugins import import_optional
 from elaswave.base.spelling import normalized_name
-from elaswave.config import Data
-from elaswave.config.training import BINARY
-from elaswave.engines.pipeline.data.delimited import TableColumn, contain_token_ids
-from elaswave.engines.pipeline.data.json_rows import json_rows
-from elaswave.engines.pipeline.data.text_files import COMPRESSIONS, open_text
 from elaswave.errors import ConfigError
 
 IGNORED = -100  # a label that is not trained
 DOCUMENT_START = -101  # stands for the label of a token with which a document begins; it is not trained either
 TOKEN_MAX = (1 << 31) - 1
-ROWS_READ = 256
-FORMATS = {
-    ".arrow": "arrow",
-    ".csv": "csv",
-    ".json": "json",
-    ".jsonl": "json",
-    ".ndjson": "json",
-    ".parquet": "parquet",
-    ".tsv": "csv",
-    ".txt": "text",
-}
 DEFAULT_COLUMNS = ("text", "messages", "conversations", "input_ids")
 """The first that the data have is trained, unless `data.column` names another, or others say what to train."""
 PROMPT, COMPLETION = "prompt", "completion"
-MASK_COLUMNS = ("assistant_masks", "completion_mask")
+MASK_COLUMNS = ("assistant_masks", "completion_mask", "loss_mask")
 MARKING_COLUMNS = ("labels", *MASK_COLUMNS, "position_ids", "seq_lengths")  # these belong to `input_ids`
-FURTHER_COLUMNS = ("attention_mask", "chat_template_kwargs", "tools", *MARKING_COLUMNS)
+SYSTEM_COLUMNS = ("system", "system_prompt")
+FURTHER_COLUMNS = ("attention_mask", "chat_template_kwargs", "functions", "tools", *SYSTEM_COLUMNS, *MARKING_COLUMNS)
+WEIGHING_COLUMNS = ("label", "sample_weight", "weight")  # beside a plain text, these are its class or its metadata
+INSTRUCTION = "instruction"
+INPUT_COLUMNS = ("input", "context")  # of an instruction, as in Alpaca and in Dolly
+OUTPUT_COLUMNS = ("output", "response")
+LAYOUTS_KEPT = 1024
 
 
 class Kind(StrEnum):
@@ -49,6 +37,47 @@ class Kind(StrEnum):
     IDS = "token ids"
     LABELED = "token ids with labels"
     CHAT = "a chat"
+
+
+class Layout(NamedTuple):
+    """The columns of a row that say what to train.
+
+    Attributes:
+        column: the name of the one that is trained.
+        further: the names of the others, by their meaning.
+    """
+
+    column: str
+    further: Mapping[str, str]
+
+    @property
+    def has_prompt(self) -> bool:
+        return PROMPT in self.further
+
+
+@lru_cache(LAYOUTS_KEPT)
+def layout_of(names: tuple[str, ...], wanted: str, *, is_marked: bool) -> Layout | None:
+    """Find the columns to read among those of a row, in any letter case; None if it has nothing to train.
+
+    Args:
+        wanted: the value of `data.column`.
+        is_marked: whether the row has one of `MARKING_COLUMNS`.
+    """
+    # Among names that differ only in case, the exact one wins.
+    known = {normalized_name(name): name for name in reversed(names)} | {name: name for name in names}
+    candidates: list[tuple[str, tuple[str, ...]]] = [(wanted, ()), (normalized_name(wanted), ())]
+    if wanted == DEFAULT_COLUMNS[0]:
+        candidates = [("input_ids", ())] if is_marked else []
+        candidates += [(COMPLETION, (PROMPT,))] if PROMPT in known else []
+        candidates += [(name, ()) for name in DEFAULT_COLUMNS]
+        candidates += [
+            (name, (INSTRUCTION, *INPUT_COLUMNS, "history")) for name in OUTPUT_COLUMNS if INSTRUCTION in known
+        ]
+    for name, own in candidates:
+        if name in known:
+            meanings = (*own, *FURTHER_COLUMNS, *WEIGHING_COLUMNS * (name != DEFAULT_COLUMNS[0]))
+            return Layout(known[name], {x: known[x] for x in meanings if known.get(x, known[name]) != known[name]})
+    return None
 
 
 class Row(NamedTuple):
@@ -69,16 +98,38 @@ class Row(NamedTuple):
     def prompt(self) -> Any:
         return self.columns.get(PROMPT) if self.has_prompt else None
 
+    @property
+    def system(self) -> str:
+        """The system prompt that the row has in a column; empty if it has none."""
+        prompt = next(filter(None, map(self.columns.get, SYSTEM_COLUMNS)), "")
+        if not isinstance(prompt, str):
+            raise self.refuse(f"has {prompt!r:.40} as its system prompt; give a text")
+        return prompt if prompt.strip() else ""
+
     def refuse(self, why: str) -> ConfigError:
-        return ConfigError("data.column", self.column, f"in {self.file.name}, row {self.number} {why}")
+        return ConfigError("data.column", self.column, f"in {self.file}, row {self.number} {why}")
+
+    def as_instructed(self) -> Self:
+        """Return a row of Alpaca's kind as a chat: its history, its instruction with any input, and the answer."""
+        parts = [part for name in (INSTRUCTION, *INPUT_COLUMNS) if (part := self.columns.get(name)) not in (None, "")]
+        if not parts or not all(isinstance(text, str) for text in (*parts, self.value)):
+            raise self.refuse(f"needs texts as its {INSTRUCTION}, any input, and its {self.column}; fill or remove it")
+        history = self.columns.get("history") or []
+        if not isinstance(history, list) or not all(
+            isinstance(pair, list | tuple) and len(pair) == 2 for pair in history
+        ):
+            raise self.refuse(f"has {history!r:.40} as its history; give pairs of a question and its answer")
+        rounds = [*history, ("\n\n".join(parts), self.value)]
+        turns = (turn for pair in rounds for turn in zip(("user", "assistant"), pair, strict=True))
+        return self._replace(value=[{"role": role, "content": content} for role, content in turns])
 
     def kind(self) -> Kind:
         """Return what the row holds; raise ConfigError if it can't be trained on."""
-        if self.value is None:
+        if self.value is None or self.value == []:
             raise self.refuse("has no value there; remove the row or fill it")
         is_list = isinstance(self.value, list)
         first = self.value[0] if is_list else self.value
-        marking = _marking_columns(self.columns)
+        marking = marking_columns(self.columns)
         if type(first) is int and not self.has_prompt:
             return Kind.LABELED if is_list and marking else Kind.IDS
         if not isinstance(first, dict if is_list else str):
@@ -88,9 +139,20 @@ class Row(NamedTuple):
         # Other labels beside a text are those of a classification.
         if unused := [name for name in marking if name != "labels" or IGNORED in self.columns[name]]:
             raise self.refuse(f"has {unused[0]}, which applies only to token ids; train input_ids, or remove it")
-        if not is_list and self.column in DEFAULT_COLUMNS[1:] and self.value.startswith("["):
-            raise self.refuse("has a list that was saved as a text; save the rows as JSON lines or Parquet")
+        if is_list or self.has_prompt:
+            self._check_weight()
+        if self.has_prompt and not is_list and self.system.strip() not in self.prompt:
+            raise self.refuse("has a system prompt, for which two texts have no place; put it into the prompt")
         return Kind.CHAT if is_list else Kind.COMPLETION if self.has_prompt else Kind.TEXT
+
+    def _check_weight(self) -> None:
+        """Raise ConfigError if a row says that its answer is bad, or that it counts more or less than others."""
+        for name in WEIGHING_COLUMNS:
+            text = normalized_name(str(self.columns.get(name)))
+            is_weighed = name != "label" and text.lstrip("-").replace(".", "", 1).isdecimal() and float(text) != 1
+            if is_weighed or text == "false":
+                remedy = "remove such rows, or the column if they are to be trained like the others"
+                raise self.refuse(f"has {name} = {text}, but all answers are trained alike; {remedy}")
 
     def ids(self, column: str = "") -> np.ndarray:
         """Return the row's token ids, or their values in another column; without padding that its mask marks."""
@@ -106,7 +168,7 @@ class Row(NamedTuple):
     def labeled(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the row's token ids, and labels that obey all of its `MARKING_COLUMNS`."""
         tokens = self.ids()
-        marking = _marking_columns(self.columns)
+        marking = marking_columns(self.columns)
         labels = self.ids("labels") if "labels" in marking else tokens
         for name in filter(marking.__contains__, MASK_COLUMNS):
             labels = np.where(self.ids(name), labels, IGNORED)
@@ -133,83 +195,5 @@ class Row(NamedTuple):
         return starts
 
 
-def _marking_columns(values: Mapping[str, Any]) -> list[str]:
+def marking_columns(values: Mapping[str, Any]) -> list[str]:
     return [name for name in MARKING_COLUMNS if isinstance(values.get(name), list)]
-
-
-def format_of(file: Path) -> str:
-    """Return the format that a file's name tells, also if it is compressed; empty for an unknown one."""
-    name = file.with_suffix("") if file.suffix.lower() in COMPRESSIONS else file
-    return FORMATS.get(name.suffix.lower(), "")
-
-
-def encoding_of(data: Data) -> str:
-    return "" if data.encoding == BINARY else data.encoding
-
-
-def rows_of(file: Path, data: Data) -> Iterator[Row]:
-    """Yield the rows of a file, without those that are an empty list."""
-    column = ""
-    has_prompt = False
-    for number, values in enumerate(_columns_by_row(file, data), 1):
-        if not column:
-            column = _find_column(values, data.column, is_marked=bool(_marking_columns(values)))
-            has_prompt = column == COMPLETION and data.column == DEFAULT_COLUMNS[0]
-        if values.get(column) != []:
-            yield Row(file, number, column, values.get(column), values, has_prompt)
-
-
-def _columns_by_row(file: Path, data: Data) -> Iterator[Mapping[str, Any]]:
-    """Yield the values of each row of a file, by the names of their columns."""
-    file_format = format_of(file)
-    read = partial(open_text, file, encoding_of(data))
-    if file_format == "csv":
-        yield from _table_rows(partial(TableColumn, read, str(file)), data.column)
-    elif file_format == "json":
-        with read() as text:
-            yield from json_rows(file, text)
-    elif file_format == "text":
-        with read() as text:
-            yield from ({"text": line.removesuffix("\n")} for line in text)
-    else:
-        yield from _arrow_rows(file, data.column)
-
-
-def _table_rows(column_of: Callable[[str], TableColumn], column: str) -> Iterator[Mapping[str, Any]]:
-    """Return the rows of a CSV file, with one column or with prompts and completions."""
-    if column == DEFAULT_COLUMNS[0] and column_of(PROMPT).exists() and column_of(COMPLETION).exists():
-        pairs = zip(column_of(PROMPT).values(), column_of(COMPLETION).values(), strict=True)
-        return ({PROMPT: prompt, COMPLETION: completion} for prompt, completion in pairs)
-    convert: type = int if contain_token_ids([column_of(column)]) else str
-    return ({column: convert(value)} for value in column_of(column).values())
-
-
-def _arrow_rows(file: Path, column: str) -> Iterator[Mapping[str, Any]]:
-    """Yield the rows of a file of Parquet or Arrow. Columns without a meaning, such as images, stay unread."""
-    datasets = import_optional("datasets", "data.source", "datasets")
-    is_parquet = format_of(file) == "parquet"
-    reader = import_module("pyarrow.parquet").ParquetFile if is_parquet else import_module("pyarrow.ipc").open_stream
-    with file.open("rb") as opened, reader(opened) as table:
-        features = datasets.Features.from_arrow_schema(table.schema_arrow if is_parquet else table.schema)
-        # The first row tells whether labels are those of tokens.
-        chosen = {_find_column(features, column, is_marked=x) for x in (False, bool(features.keys() & MARKING_COLUMNS))}
-        names = list(chosen | features.keys() & {*FURTHER_COLUMNS, PROMPT, COMPLETION})
-        for batch in table.iter_batches(ROWS_READ, columns=names) if is_parquet else table:
-            values = features.decode_batch(batch.select(names).to_pydict())
-            yield from (dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True))
-
-
-def _find_column(names: Collection[str], wanted: str, *, is_marked: bool) -> str:
-    """Return the name of the column to train on, which may differ from `wanted` in case and spaces.
-
-    Args:
-        is_marked: whether the rows have one of `MARKING_COLUMNS`.
-    """
-    if wanted == DEFAULT_COLUMNS[0] and is_marked and "input_ids" in names:
-        return "input_ids"
-    if wanted == DEFAULT_COLUMNS[0] and PROMPT in names and COMPLETION in names:
-        return COMPLETION
-    for candidate in DEFAULT_COLUMNS if wanted == DEFAULT_COLUMNS[0] else (wanted,):
-        if similar := [name for name in names if normalized_name(name) == normalized_name(candidate)]:
-            return candidate if candidate in similar else similar[0]
-    raise ConfigError("data.column", wanted, f"use one of {', '.join(names)}")

@@ -1,36 +1,44 @@
-"""Finds the files that a path names, and chooses those of one split.
+"""Finds the files that a path names, and accounts for each: it is read, or left out and named, or refused.
 
-A path is a file, a folder, or a pattern of `glob`. A file belongs to a split if a word of its name or folder says so,
-as in `datasets`: `train-00000-of-00002.parquet`, `fineweb_val_000000.bin`, `test/rows.jsonl`. The splits of a saved
-`DatasetDict` are its folders.
+A path is a file, a folder, or a pattern of `glob`. Two settings leave files out: `data.source` those that are not of
+its kind, and the choice of a split those of the others. The splits of a saved `DatasetDict` are its folders.
 """
 
+import contextlib
 import glob
 import json
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from elaswave.base.grouping import grouped
-from elaswave.engines.pipeline.data.text_files import find_texts, is_hidden
-from elaswave.engines.pipeline.data.token_folders import TOKEN_SUFFIXES, corpus_among
+from elaswave.config.suffixes import (
+    COMPRESSIONS,
+    FORMATS,
+    PLAIN_SUFFIXES,
+    TOKEN_SUFFIXES,
+    format_of,
+    is_table,
+    suffix_of,
+)
+from elaswave.engines.pipeline.data import splits
+from elaswave.engines.pipeline.data.splits import DESCRIPTION, FEW, NAME_THE_FILES, TRAIN, is_companion
+from elaswave.engines.pipeline.data.text_files import is_text, wrapper_format
+from elaswave.engines.pipeline.data.token_folders import corpus_among, in_words
 from elaswave.errors import ConfigError
 
 Tell = Callable[[str], None]
 """A function that tells the user a line about the data."""
 
-TRAIN = "train"
 EVERY_SPLIT = "*"
-SPLIT_WORDS = {
-    **dict.fromkeys(("train", "training"), TRAIN),
-    **dict.fromkeys(("validation", "valid", "dev", "val"), "validation"),
-    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
-}
-WORD = re.compile(r"[^-._ 0-9/]+")
-SHARD_OF_SPLIT = re.compile(r"(\w+)-\d{5}-of-\d{5}")  # as the Hub names files; the split may be `train_sft`
-DESCRIPTION = re.compile(r"(readme|license)(\.md|\.txt)?|dataset_infos?\.json|dataset_dict\.json", re.IGNORECASE)
 INDEX_SUFFIXES = (".idx", ".index", ".loss", ".metadata")  # of files that describe the token file beside them
+OF_TOOLS = ("__pycache__", "__MACOSX", "lost+found")  # folders that are left out like hidden ones
+SETTINGS_BYTES_MAX = 1 << 20  # of a JSON file that only describes the data
+KINDS = {
+    "text": "texts",
+    "tokens": f"tokens in files of {', '.join(TOKEN_SUFFIXES)}",
+    "datasets": f"rows in files of {', '.join(FORMATS)}",
+}
 
 
 def ignore(line: str) -> None:
@@ -43,97 +51,155 @@ def files_of(source: str, path: Path, split: str, tell: Tell) -> list[Path]:
     Args:
         split: `TRAIN`, `EVERY_SPLIT`, the name of a held-out split, or empty for files that must be of one.
     """
-    files = _all_files(source, path, tell)
-    if split == EVERY_SPLIT:
-        return files
-    splits = _by_split(source, path, files)
-    names = ", ".join(filter(None, splits)) or "none"
-    if split and split != TRAIN:
-        if chosen := splits.get(split) or splits.get(SPLIT_WORDS.get(split.lower(), split)):
-            return chosen
-        raise ConfigError("data.held_out_split", split, f"{path} has no such split; it has {names}")
-    if all(_is_for_training(name) for name in splits) or len(splits) == 1:
-        return files
-    if not split:
-        raise ConfigError("data.path", str(path), f"has the splits {names}; name one in data.held_out_split")
-    candidates = [name for name in splits if name and _is_for_training(name)] or [""]
-    trained = TRAIN if TRAIN in splits else candidates[0]
-    if trained != TRAIN and (len(candidates) > 1 or trained not in splits):
-        why = f"has the splits {names}, and none is {TRAIN}; name the folder of one, or a pattern of its files"
-        raise ConfigError("data.path", str(path), why)
-    others = ", ".join(name or "files of no split" for name in splits if name != trained)
-    tell(f"trains {f'the split {trained}' if trained else 'the files of no split'} alone, and leaves out {others}")
-    return splits[trained]
-
-
-def _all_files(source: str, path: Path, tell: Tell) -> list[Path]:
-    """Return the files of all splits at `path`. If a file has that very name, it is no pattern."""
     # Megatron names the prefix of its two files, and puts its cache into a folder of that very name.
     is_prefix = not path.exists() or (path.is_dir() and Path(f"{path}.idx").exists())
     if source == "tokens" and is_prefix and Path(f"{path}.bin").exists():
-        return [Path(f"{path}.bin")]
+        path = Path(f"{path}.bin")
+    found = _found_at(source, path)
+    if source == "text" and _are_tables(found):
+        source = "datasets"
+    files = found if found == [path] else _data_among(source, found, path, tell)
+    if split == EVERY_SPLIT:
+        return files
+    root = path if path.is_dir() else Path(os.path.commonpath({file.parent for file in files}))
+    by_split = _by_split(source, files, path, root, split)
+    kept = set(splits.trained_files(by_split, path) if split == TRAIN else splits.held_out_files(by_split, split, path))
+    chosen = [file for file in files if file in kept]
+    unread = _unread(source, found, {file for group in by_split.values() for file in group})
+    _check_whole(source, chosen, unread, path, root)
+    left_out = splits.left_out_in_words(by_split, chosen) + [f"what is no data ({in_words(unread)})"] * bool(unread)
+    if left_out and split == TRAIN:
+        tell(f"leaves out {'; '.join(left_out)}")
+    return chosen
+
+
+def _found_at(source: str, path: Path) -> list[Path]:
+    """Return all that a path names. If a file has that very name, it is no pattern."""
     is_pattern = not path.exists() and re.search(r"[*?[]", str(path))
     matches = [Path(name) for name in sorted(glob.glob(str(path), recursive=True))] if is_pattern else [path]
-    # `**` matches a folder, and its files.
-    files = list(dict.fromkeys(file for match in matches for file in _files_at(source, match)))
-    if source == "text" and (is_pattern or path.is_dir()):
-        folder = next(folder for folder in (path, *path.parents) if folder.is_dir())
-        search = find_texts(folder, set(files))
-        if search.skipped and search.texts:
-            tell(search.summary(folder))
-        files = list(search.texts)
-    elif len(files) > 1:
-        files = [file for file in files if file.suffix not in INDEX_SUFFIXES and not DESCRIPTION.fullmatch(file.name)]
-    if source == "tokens" and (is_pattern or path.is_dir()):
-        files = corpus_among(files, path, tell)
+    try:
+        # `**` matches a folder, and its files.
+        found = dict.fromkeys(file for match in matches for file in _below(match, match, set()))
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise ConfigError("data.path", str(path), f"cannot be read: {error}") from error
+    return sorted(found) if source == "text" else list(found)
+
+
+def _below(path: Path, top: Path, linked: set[Path]) -> Iterator[Path]:
+    """Yield the files below a folder, or a file itself. A hidden folder stands for its files.
+
+    Args:
+        linked: the folders outside of `top` to which a link has led already.
+    """
+    if not path.is_dir() or (path != top and _is_hidden(path)):
+        yield path
+        return
+    if path != top and path.is_symlink():
+        target = path.resolve()
+        if target in linked or target.is_relative_to(top.resolve()) or top.resolve().is_relative_to(target):
+            return  # its files are there under another name, or it leads in a circle
+        linked.add(target)
+    if (path / "dataset_dict.json").exists():
+        names = json.loads((path / "dataset_dict.json").read_bytes())["splits"]
+    elif (path / "state.json").exists() and (path / "dataset_info.json").exists():
+        # Other files in a folder of `save_to_disk` are caches of `map`.
+        names = [entry["filename"] for entry in json.loads((path / "state.json").read_bytes())["_data_files"]]
+    else:
+        names = sorted(os.listdir(path))
+    for name in names:
+        yield from _below(path / name, top, linked)
+
+
+def _is_hidden(path: Path) -> bool:
+    return path.name.startswith(".") or path.name in OF_TOOLS
+
+
+def _are_tables(found: Sequence[Path]) -> bool:
+    """Return whether files are a data set of rows, and no tree of texts or code that has a table here and there."""
+    named = [file for file in found if not _is_hidden(file) and not DESCRIPTION.fullmatch(file.name)]
+    others = [file for file in named if not is_table(file)]
+    has_rows = any(suffix_of(file) in (".arrow", ".jsonl", ".ndjson", ".parquet") for file in named)
+    return len(others) < len(named) and len(others) <= FEW * has_rows and all(map(is_companion, others))
+
+
+def _data_among(source: str, found: Sequence[Path], path: Path, tell: Tell) -> list[Path]:
+    """Return the files of a folder or a pattern that a source reads; raise ConfigError if there are none."""
+    files = [file for file in found if not _is_hidden(file)] or [file for file in found if file.parent == path.parent]
+    if source == "text":
+        files = [file for file in files if _is_document(file)]
+    elif source == "tokens":
+        named = [file for file in files if file.suffix not in INDEX_SUFFIXES and not DESCRIPTION.fullmatch(file.name)]
+        arrays = [file for file in named if file.suffix.lower() in TOKEN_SUFFIXES]
+        files = corpus_among(arrays if path.is_dir() else named, path, tell)
+    else:
+        files = [file for file in files if format_of(file) and not DESCRIPTION.fullmatch(file.name)]
+        files = [*filter(is_table, files)] or files  # a .txt beside tables is a note
+        if any(file.suffix.lower() != ".json" for file in files):
+            files = [file for file in files if not _is_one_object(file)]
     if not files:
-        what = {"text": "texts", "tokens": f"tokens in files of {', '.join(TOKEN_SUFFIXES)}"}.get(source, "files")
-        why = f"this folder holds no {what}" if path.is_dir() else "no file matches this pattern"
-        raise ConfigError("data.path", str(path), why)
+        why = "this folder holds no" if path.is_dir() else "no file matches this pattern that holds"
+        raise ConfigError("data.path", str(path), f"{why} {KINDS[source]}" + f", only {in_words(found)}" * bool(found))
     return files
 
 
-def _files_at(source: str, path: Path) -> list[Path]:
-    """Return the files that a source may read below a folder; for a file, the file itself."""
-    if not path.is_dir():
-        return [path]
-    if source == "text":
-        return list(path.rglob("*"))
-    if source == "datasets" and (path / "dataset_dict.json").exists():
-        splits = json.loads((path / "dataset_dict.json").read_bytes())["splits"]
-        return [file for split in splits for file in _files_at(source, path / split)]
-    if source == "datasets" and (path / "state.json").exists() and (path / "dataset_info.json").exists():
-        # Other files in a folder of `save_to_disk` are caches of `map`.
-        return [path / entry["filename"] for entry in json.loads((path / "state.json").read_bytes())["_data_files"]]
-    files = [file for file in sorted(path.rglob("*")) if file.is_file() and not is_hidden(file, path)]
-    return [file for file in files if source != "tokens" or file.suffix.lower() in TOKEN_SUFFIXES]
+def _is_document(file: Path) -> bool:
+    """Return whether a file of a folder is a text. If its suffix says so, its reader tells what is wrong with it."""
+    if file.suffix.lower() in COMPRESSIONS:  # unless it was unpacked
+        return suffix_of(file) in PLAIN_SUFFIXES and not file.with_suffix("").exists()
+    return suffix_of(file) == ".txt" or (file.is_file() and not wrapper_format(file) and is_text(file))
 
 
-def _by_split(source: str, path: Path, files: Sequence[Path]) -> Mapping[str, list[Path]]:
-    """Group files by the name of their split, which is empty for those of none."""
+def _is_one_object(file: Path) -> bool:
+    """Return whether a file is one small JSON object, such as the statistics of a data set."""
+    with contextlib.suppress(OSError, ValueError, RecursionError):
+        if file.suffix.lower() == ".json" and file.stat().st_size <= SETTINGS_BYTES_MAX:
+            return isinstance(json.loads(file.read_bytes()), dict)
+    return False
+
+
+def _by_split(source: str, files: Sequence[Path], path: Path, root: Path, split: str) -> splits.Splits:
+    """Group files by their splits, for the one who asks for `split`."""
     if (path / "dataset_dict.json").exists():
-        return grouped((file.parent.name, file) for file in files)
-    root = str(path) if path.is_dir() else os.path.commonpath([file.parent for file in files])
-    splits = grouped((_split_of(str(file).removeprefix(root)), file) for file in files)
-    # Texts have any names, such as `test_models.py`, so they have splits only if all are named so.
-    has_other_names = not all(DESCRIPTION.fullmatch(file.name) for file in splits.get("", ()))
-    if source == "text" and (has_other_names or TRAIN not in splits):
-        return {"": list(files)}
-    return splits
+        return splits.by_words({file: splits.Name(file.parent.name) for file in files})
+    names = {file: _name_of(file, root) for file in files}
+    if source == "text":
+        return splits.splits_of_texts(names, root)
+    return splits.splits_of_data(names, path) if split == TRAIN else splits.by_words(names)
 
 
-def _split_of(name: str) -> str:
-    """Return the split that a file's path names; empty if it names none."""
-    shard = SHARD_OF_SPLIT.match(os.path.basename(name))
-    if shard and _split_in(shard[1]):
-        return SPLIT_WORDS.get(shard[1], shard[1])
-    return _split_in(name)
+def _name_of(file: Path, root: Path) -> splits.Name:
+    return splits.name_of(str(file).removeprefix(f"{root}/"))
 
 
-def _split_in(name: str) -> str:
-    """Return the split that the first such word in a name stands for; empty if there is none."""
-    return next((SPLIT_WORDS[word] for word in WORD.findall(name.lower()) if word in SPLIT_WORDS), "")
+def _unread(source: str, found: Sequence[Path], data: set[Path]) -> list[Path]:
+    """Return the files that are of no split. Arrays beside tokens, their indices and masks, are accounted for there."""
+    of_tokens = (*TOKEN_SUFFIXES, *INDEX_SUFFIXES) if source == "tokens" else ()
+    return [file for file in found if file not in data and (file.suffix.lower() not in of_tokens or _is_hidden(file))]
 
 
-def _is_for_training(split: str) -> bool:
-    return not split or _split_in(split) == TRAIN
+def _check_whole(source: str, chosen: Sequence[Path], unread: Sequence[Path], path: Path, root: Path) -> None:
+    """Raise ConfigError if the chosen files are of several formats, or an unread one may have more of their data."""
+    examples = {format_of(file): file for file in chosen}
+    if source == "datasets" and (len(examples) > 1 or "" in examples):
+        why = f"name a folder of save_to_disk, or files of one kind of {', '.join(FORMATS)}"
+        raise ConfigError("data.path", str(path), f"has {in_words([*examples.values()])}; {why}")
+    doubtful = [file for file in unread if not _is_hidden(file) and _may_have_data(source, file)]
+    if source == "text" and len(doubtful) <= sum(not DESCRIPTION.fullmatch(file.name) for file in chosen):
+        return  # a tree may have some documents and archives, but a folder of PDFs is no corpus of its README
+    own_splits = {_name_of(file, root).split for file in chosen} if doubtful else ()
+    if doubtful := [file for file in doubtful if _name_of(file, root).split in own_splits]:
+        why = f"only {KINDS[source]} are read, which would leave out {in_words(doubtful)}"
+        raise ConfigError("data.path", str(path), f"{why}; unpack or convert that, or {NAME_THE_FILES}")
+
+
+def _may_have_data(source: str, file: Path) -> bool:
+    """Return whether a file that a source doesn't read may have data for it, as an archive or a partial download."""
+    if not file.is_file() or not file.stat().st_size:
+        return False
+    if file.with_suffix("").suffix and file.with_suffix("").exists():  # the index, checksum or archive of that file
+        return False
+    if source == "text":
+        return bool(wrapper_format(file))
+    if source == "tokens":
+        return any(suffix.lower() in TOKEN_SUFFIXES for suffix in file.suffixes)
+    return not is_companion(file) and not _is_one_object(file)

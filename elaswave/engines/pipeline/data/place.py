@@ -47,6 +47,7 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
             why = (
                 f"has read {source.count:,} samples of {part.name} ({part.setting}), and {cause} have changed since, "
                 "so samples would be lost and repeated. Undo that, or add new data as a source of its own. "
+                "A later release may also read the same files differently. "
                 f"To go on anyway: {Command.of_this_job().allowing('contents')}"
             )
             raise ConfigError(RESUME_SETTING, str(checkpoint), why)

@@ -1,21 +1,20 @@
-"""Finds the text files in a folder, and reads them in any encoding."""
+"""Tells texts from other files, and reads them in any encoding."""
 
 import codecs
 import io
 import lzma
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import IO, TextIO
 
 from elaswave.base.encoding import PROBED_BYTES, codec_of, explain
 from elaswave.base.plugins import import_optional
+from elaswave.config.suffixes import COMPRESSIONS
 from elaswave.config.training import BINARY
 from elaswave.errors import ConfigError
 
-SKIPPED_NAMED_MAX = 5
 SNIFFED_BYTES = 4096  # bytes to read of each file to see whether it is text
 READ_SIZE = 1 << 20  # bytes or characters to read at once
 CONTROLS = bytes(set(range(32)) - set(b"\t\n\v\f\r\x1b"))  # control characters that texts don't contain
@@ -29,41 +28,6 @@ WRAPPER_SIGNATURES = {
     b"\x28\xb5\x2f\xfd": "compressed by zstd",
 }
 """First bytes of file formats that wrap text."""
-COMPRESSIONS = {".bz2": "bz2", ".gz": "gzip", ".lz4": "lz4", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
-
-
-@dataclass(frozen=True, slots=True)
-class Texts:
-    texts: tuple[Path, ...]
-    skipped: tuple[tuple[Path, str], ...]
-
-    def summary(self, folder: Path) -> str:
-        listed = ", ".join(f"{file.relative_to(folder)} ({why})" for file, why in self.skipped[:SKIPPED_NAMED_MAX])
-        more = f", and {len(self.skipped) - SKIPPED_NAMED_MAX} more" if len(self.skipped) > SKIPPED_NAMED_MAX else ""
-        return f"{len(self.texts)} texts; skipped: {listed or 'nothing'}{more}"
-
-
-def find_texts(folder: Path, candidates: Iterable[Path] | None = None) -> Texts:
-    """Find the text files below a folder, or among some of its files, without hidden ones."""
-    texts = []
-    skipped = []
-    for file in sorted(folder.rglob("*") if candidates is None else candidates):
-        if not file.is_file():
-            continue
-        if is_hidden(file, folder):
-            skipped.append((file, "hidden"))
-        elif wrapping := wrapper_format(file):
-            skipped.append((file, wrapping))
-        elif is_text(file):
-            texts.append(file)
-        else:
-            skipped.append((file, "not a text"))
-    return Texts(tuple(texts), tuple(skipped))
-
-
-def is_hidden(file: Path, folder: Path) -> bool:
-    """Return whether a file, or a folder on the way to it, is hidden or belongs to Python's cache."""
-    return any(part.startswith(".") or part == "__pycache__" for part in file.relative_to(folder).parts)
 
 
 def wrapper_format(file: Path) -> str:
@@ -87,7 +51,7 @@ def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
     """
     if not (encoding or wrapper_format(file) or is_text(file)):
         remedy = f"for token ids set data.source = 'tokens', for its raw bytes data.encoding = '{BINARY}'"
-        raise ConfigError("data.path", str(file), f"is no text; {remedy}")
+        raise ConfigError("data.path", str(file), f"is no text, as it has control characters; {remedy}")
     if encoding == BINARY:
         with file.open("rb") as opened:
             yield from iter(partial(opened.read, READ_SIZE), b"")

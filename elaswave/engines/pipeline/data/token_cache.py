@@ -21,7 +21,7 @@ from elaswave.errors import ConfigError
 
 CACHE_VARIABLE = "XDG_CACHE_HOME"
 TOKENIZING_S = 7 * 24 * 3600.0
-CACHE_FORMAT = 6  # version of the files in the cache; raise it to have them made again
+CACHE_FORMAT = 7  # version of the files in the cache; raise it to have them made again
 STREAM_TYPES = {".uint8": np.uint8, ".uint16": np.uint16, ".uint32": np.uint32, ".ids": np.uint32}
 """The type of a stream's tokens, by the suffix of its file; `.ids` is for those that needed no tokenizer."""
 INDEX_SUFFIX = ".index"

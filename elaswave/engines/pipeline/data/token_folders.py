@@ -12,9 +12,9 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from elaswave.config.suffixes import TOKEN_SUFFIXES
 from elaswave.errors import ConfigError
 
-TOKEN_SUFFIXES = (".bin", ".ds", ".npy")
 CACHE = re.compile(r".*(_index|_idx|_indexmap_.*|indices.*)\.npy")
 MASK_NAMES = (
     (re.compile(r"(.*)token_ids(.*\.npy)"), r"\1labels_mask\2"),

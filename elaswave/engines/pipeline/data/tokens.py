@@ -19,12 +19,14 @@ import numpy as np
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.config import Data
+from elaswave.config.suffixes import format_of, is_table
 from elaswave.config.training import BINARY
 from elaswave.engines.pipeline.data import token_cache
-from elaswave.engines.pipeline.data.columns import FORMATS, Kind, Row, encoding_of, format_of, rows_of
+from elaswave.engines.pipeline.data.columns import Kind, Row
 from elaswave.engines.pipeline.data.documents import encode_completions, encode_documents
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
-from elaswave.engines.pipeline.data.text_files import joined_bytes, text_parts, wrapper_format
+from elaswave.engines.pipeline.data.row_files import encoding_of, has_rows, rows_of
+from elaswave.engines.pipeline.data.text_files import joined_bytes, text_parts
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.models.tokenizer import end_of_text, files_beside, load_tokenizer
@@ -57,9 +59,9 @@ def open_tokens(
             files = files_of(source, path, split, tell)
         if source == "tokens":
             return Shards(files, data.dtype), files
-        if source == "text" and (wrapping := wrapper_format(files[0])) and (data.tokenizer or data.encoding != BINARY):
-            raise ConfigError("data.path", str(files[0]), f"is {wrapping}; unpack it, or save its text")
-        if source == "datasets" or data.tokenizer:
+        if data.encoding != BINARY and all(map(is_table, files)):
+            source = "datasets"
+        if source == "datasets" or data.tokenizer or any(has_rows(file, data) for file in files):
             return Tokenizing(source, path, files, data, model_folder).tokens(tell), files
         if sum(file.stat().st_size for file in files) > HELD_BYTES_MAX:
             with contextlib.suppress(ConfigError, OSError):  # there is no room for a cache
@@ -77,9 +79,6 @@ class Tokenizing:
     def __init__(self, source: str, path: Path, files: Sequence[Path], data: Data, model_folder: Path | None) -> None:
         """Load the tokenizer and find its end of text; the arguments are those of `open_tokens`."""
         formats = {format_of(file) for file in files}
-        if source == "datasets" and (len(formats) != 1 or "" in formats):
-            why = f"name a folder of save_to_disk, or files of one kind of {', '.join(FORMATS)}"
-            raise ConfigError("data.path", str(path), why)
         self._path = path
         self._files = files
         self._data = data
@@ -105,11 +104,11 @@ class Tokenizing:
         """Tokenize all files, and write the result into the cache."""
         files = self._counted_files()
         if not self._has_rows:
-            if self._tokenizer is None:
+            if self._tokenizer is None and not any(has_rows(file, self._data) for file in self._files):
                 parts = joined_bytes(files, self._data.encoding)
                 token_cache.write_stream(stem, ".uint8", (np.frombuffer(part, np.uint8) for part in parts))
             else:
-                self._write_documents(stem, (text_parts(file, encoding_of(self._data)) for file in files))
+                self._write_documents(stem, chain.from_iterable(map(self._documents_in, files)))
             return
         kind, rows = self._of_one_kind(row for file in files for row in rows_of(file, self._data))
         if kind is Kind.TEXT:
@@ -118,6 +117,16 @@ class Tokenizing:
             token_cache.write_stream(stem, ".ids", self._with_progress(row.ids() for row in rows))
         else:
             token_cache.write_rows(stem, self._with_progress(self._labeled(kind, rows)))
+
+    def _documents_in(self, file: Path) -> Iterator[Iterable[str]]:
+        """Yield the parts of each document in a file among texts: it is one, or a table has one in each row."""
+        if not has_rows(file, self._data):
+            yield text_parts(file, encoding_of(self._data))
+            return
+        for row in rows_of(file, self._data):
+            if row.kind() is not Kind.TEXT:
+                raise row.refuse(f"holds {row.kind()}, but other files hold texts; name each kind in data.blend")
+            yield [_text_of(row, row.value)]
 
     def _labeled(self, kind: Kind, rows: Iterator[Row]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Return the tokens and the labels of rows that say what to train."""

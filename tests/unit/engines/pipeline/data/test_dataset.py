@@ -77,7 +77,7 @@ def test_an_older_encoding_is_refused_or_named_or_learned_as_it_is(tmp_path):
 
 def test_a_file_of_token_ids_is_not_taken_for_a_text(tmp_path):
     np.arange(99, dtype=np.uint32).tofile(tmp_path / "a.bin")
-    with pytest.raises(ConfigError, match="is no text; for token ids"):
+    with pytest.raises(ConfigError, match="is no text, as it has control characters; for token ids"):
         build_dataset(config("text", tmp_path / "a.bin"))
     assert build_dataset(config("text", tmp_path / "a.bin", encoding="binary")).num_tokens == 4 * 99
 
@@ -88,22 +88,21 @@ def test_a_folder_gives_every_text_whatever_it_is_called(tmp_path):
     (tmp_path / ".git").mkdir()
     for name in ("picture.png", ".git/config", ".hidden"):
         (tmp_path / name).write_bytes(b"\x89PNG\r\n\x1a\n" if name == "picture.png" else b"text")
-    found = text_files.find_texts(tmp_path)
-    assert [path.name for path in found.texts] == ["B.TXT", "a.text", "c.html", "d", "e.markdown"]
-    assert {path.name: why for path, why in found.skipped} == {
-        "config": "hidden",
-        ".hidden": "hidden",
-        "picture.png": "not a text",
-    }
-    assert found.summary(tmp_path).startswith("5 texts; skipped: .git/config (hidden), ")
+    lines = []
+    found = tokens.open_tokens("text", tmp_path, config().data, tell=lines.append)[1]
+    assert [path.name for path in found] == ["B.TXT", "a.text", "c.html", "d", "e.markdown"]
+    assert lines == [f"leaves out what is no data ({tmp_path}/.git, {tmp_path}/.hidden, {tmp_path}/picture.png)"]
 
 
-def test_a_text_that_is_wrapped_is_refused_and_skipped_in_a_folder(tmp_path):
-    (tmp_path / "book.txt.gz").write_bytes(gzip.compress(b"words " * 99))
-    (tmp_path / "book.txt").write_bytes(b"words " * 99)
-    with pytest.raises(ConfigError, match="is compressed by gzip; unpack it"):
-        build_dataset(config("text", tmp_path / "book.txt.gz"))
-    assert [why for _, why in text_files.find_texts(tmp_path).skipped] == ["compressed by gzip"]
+def test_a_compressed_text_is_read_once_and_an_archive_is_refused(tmp_path):
+    pytest.importorskip("pyarrow")
+    (tmp_path / "a.txt").write_bytes(b"a")
+    for name in "ab":
+        (tmp_path / f"{name}.txt.gz").write_bytes(gzip.compress(name.encode()))
+    assert bytes(tokens.open_tokens("text", tmp_path, config().data)[0]) == b"a\nb"
+    (tmp_path / "c.docx").write_bytes(b"PK\x03\x04")
+    with pytest.raises(ConfigError, match="is a zip archive"):
+        build_dataset(config("text", tmp_path / "c.docx"))
 
 
 def test_a_large_text_is_mapped_with_the_same_bytes(tmp_path, monkeypatch):

@@ -154,7 +154,7 @@ def test_parquet_gives_the_same_documents(tmp_path, text_of):
     [(5, "row 2 holds token ids, but the first row a text"), ("\ud83d", "row 2 has half"), ({}, "row 2 holds {}")],
 )
 def test_a_row_that_is_no_text_is_named(tmp_path, text_of, second, told):
-    with pytest.raises(ConfigError, match=f"in rows.jsonl, {told}"):
+    with pytest.raises(ConfigError, match=f"in .*/rows.jsonl, {told}"):
         text_of("datasets", write_rows(tmp_path / "rows.jsonl", [{"text": "a"}, {"text": second}]))
 
 

@@ -9,6 +9,7 @@ from support.lazy import Lazy, needs
 from support.models.corpora import END, config_of, opened, write_llama, write_rows, write_tokenizer
 
 from elaswave.engines.pipeline.data.chats import ChatTemplate
+from elaswave.engines.pipeline.data.messages import Chat
 
 pytestmark = needs("hf", "datasets", "tokenizers", "transformers", "trl")
 datasets = Lazy("datasets")
@@ -95,6 +96,11 @@ def test_every_template_of_trl_trains_each_answer_and_no_question(tmp_path):
             except jinja2.TemplateError, TypeError:  # the template takes no tools, or their arguments as a text
                 assert chat is CALLS, file.name
                 continue
+            if all(word in text for word in ("Result", "depth") if chat is CALLS):
+                assert template.trained(Chat(chat, 0, frozenset()), None) == (text, spans), file.name
+            else:
+                with pytest.raises(ValueError, match="it leaves out"):
+                    template.trained(Chat(chat, 0, frozenset()), None)
             trained = "".join(text[start:stop] for start, stop in spans)
             written = re.findall(r"Answer \d|Thought", text[text.index("Question 1") :])  # behind any system prompt
             assert re.findall(r"Answer \d|Thought|Question|Result", trained) == written, file.name

@@ -7,6 +7,7 @@ from support.lazy import Lazy, needs
 
 from elaswave.config import Config
 from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.data.tokens import open_tokens
 from elaswave.errors import ConfigError
 
 datasets, tokenizers, pytestmark = Lazy("datasets"), Lazy("tokenizers"), needs("hf", "datasets", "tokenizers")
@@ -110,6 +111,27 @@ def test_a_table_gives_the_same_texts_however_it_was_saved(name, tmp_path):
     assert data.num_tokens == len("café, x\n日本\n".encode())
 
 
+@pytest.mark.parametrize("name", SAVED)
+def test_the_suffix_of_a_table_says_that_it_has_rows_whatever_the_source(name, tmp_path):
+    (tmp_path / "corpus").mkdir()
+    (tmp_path / "corpus" / name).write_bytes(SAVED[name])
+    (tmp_path / "corpus/README.md").write_text("About it.")
+    for path in [f"corpus/{name}", *["corpus"] * (name != "lines.txt")]:
+        assert build_dataset(config("text", tmp_path / path)).num_tokens == len("café, x\n日本\n".encode())
+
+
+def test_among_texts_a_table_of_texts_has_rows_and_another_is_a_text(tmp_path):
+    texts = {"a.txt": "first", "b.jsonl": '{"text": "b"}\n{"text": "c"}', "package.json": '{"name": "d"}'}
+    (tmp_path / "tree").mkdir()
+    for name, text in texts.items():
+        (tmp_path / "tree" / name).write_text(text)
+    data = config("text", tmp_path / "tree")
+    assert bytes(open_tokens("text", tmp_path / "tree", data.data)[0]) == b'first\nb\nc\n{"name": "d"}\n'
+    (tmp_path / "tree/b.jsonl").write_text('{"input_ids": [1, 2]}')
+    with pytest.raises(ConfigError, match=r"b.jsonl, row 1 holds token ids, but other files hold texts"):
+        build_dataset(data)
+
+
 def test_a_table_in_an_older_encoding_wants_its_name(tmp_path):
     (tmp_path / "rows.csv").write_bytes("text\ncafé\nnaïve\n".encode("cp1252"))
     with pytest.raises(ConfigError, match=r"rows.csv.*byte 0xe9 .*--data.encoding=cp1252"):
@@ -141,7 +163,11 @@ def test_other_columns_of_json_may_have_what_python_writes(others, name, tmp_pat
         ("rows.csv", "id,text\n1,\n2,\n", "row 1 .line 2. has no"),
         ("rows.jsonl", "", "it has no rows"),
         ("rows.jsonl", '{"text": "a"}\n{"text": \n', "rows.jsonl.*cannot be read as json"),
-        ("rows.jsonl", '{"text": "abcd"}\n{"text": null}\n', "data.column = 'text': in rows.jsonl, row 2 has no value"),
+        ("rows.jsonl", '{"text": "abcd"}\n{"text": null}\n', "data.column = 'text': in .*rows.jsonl, row 2 has no"),
+        ("rows.jsonl", '{"id": 1}\n{"text": "a"}', "rows.jsonl, row 1 has no such column; .* or correct or remove"),
+        ("rows.csv", "prompt,completion\n,a\n", r"'prompt': in .*rows.csv, row 1 \(line 2\) has no value there"),
+        ("rows.csv", "prompt,completion\na,\n", r"'completion': in .*rows.csv, row 1 \(line 2\) has no value"),
+        ("rows.jsonl", '{"text": "a"}\n{"text": "a", "prompt": "b", "completion": "c"}', "row 2 holds a prompt and"),
         ("rows.jsonl", '{"text": "a"}\n{"text": NaN}', "row 2 has no value"),
         ("rows.jsonl", '{"text": "a", "score": NaN}\n\n{"text": a}', "line 3: Expecting value"),
         ("rows.jsonl", '{"words": "a", "score": NaN}\n{"words": "b", "score": "c"}', "use one of .*words"),
