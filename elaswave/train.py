@@ -39,14 +39,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _train(argv: Sequence[str]) -> None:
     """Load and complete the config of the command line, and train."""
     from elaswave.config import load_command
-    from elaswave.engines.pipeline.data.contents import refuse_newer_files
     from elaswave.engines.pipeline.models.completion import complete
     from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
     from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, create, current_run_folder, parent_of_runs
 
     refuse_separate_copies()
     config = complete(load_command(argv, "elaswave.train"), current_run_folder())
-    refuse_newer_files(config, current_run_folder())
     from elaswave.core import session  # import torch only after the config was checked
     from elaswave.faults.injector import open_probe
 
@@ -62,8 +60,8 @@ def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | No
     """Join the job, train all steps, and return the last loss. Each step is repeated until it is committed."""
     from elaswave.core import joining
     from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
-    from elaswave.engines.pipeline.data.dataset import split_data
     from elaswave.engines.pipeline.footprint import check_size, refusing_lack_of_memory
+    from elaswave.engines.pipeline.later_data import LaterData, OpenTasks
     from elaswave.engines.pipeline.models.build import build_model
     from elaswave.engines.pipeline.models.completion import complete
     from elaswave.handles import PipelineJob
@@ -74,16 +72,16 @@ def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | No
         job.member.checkpoints.keep_last_step()
         check_size(config, is_on_cpu=job.member.device_kind == "cpu")
         layers = build_model(config.model, config.training.seed)
-        dataset, held_out = split_data(config, _tell_once)
-        model = job.pipeline(layers, dataset)
-        model.name_sources(config.data)
-        model.evaluate_on(held_out)
+        tasks = OpenTasks(config, current_run_folder(), _tell_once)
+        model = job.pipeline(layers, tasks.dataset)
+        later = LaterData(job.member, model, tasks)
         model.hands_back = False  # the model isn't used after the loop
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
         for attempt in job.attempts():
             with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+                if later.await_step():
+                    model.forward_backward(attempt.micro_batches)
+                    optimizer.step()
         return job.loss
 
 

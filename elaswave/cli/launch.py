@@ -20,7 +20,7 @@ from elaswave.cli.run import job_variables
 from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file, load_job
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
-from elaswave.engines.pipeline.data.contents import refuse_newer_files
+from elaswave.engines.pipeline.data.job_files import num_present, with_tasks
 from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.planner.scheduler import check_workers
 from elaswave.errors import ConfigError
@@ -94,7 +94,8 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     config = complete(config, run)
     if config.model.revision:  # so that no worker asks the Hub again
         overrides = [*overrides, f"--model.revision={config.model.revision}"]
-    preflight.check_config(config)
+    present = with_tasks(config, num_present(config))  # the workers warn of switches that lack their data
+    preflight.check_config(present)
     check_workers(config, max(arguments.workers, config.elasticity.min_workers))
     overrides = [*overrides, *_resume_override(config)]
     if replay is not None:
@@ -102,8 +103,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     elif arguments.faults is not None:
         preflight.check_faults(arguments.faults, config, arguments.workers, agents, arguments.hosts)
     port = preflight.usable_port(arguments.port)
-    refuse_newer_files(config, run)
-    rehearse(config, say)
+    rehearse(present, say)
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(Hosts(arguments.hosts)) if arguments.hosts else None
         folder = run_folder.create(parent, config.run.name, space_bytes=space_needed(config))

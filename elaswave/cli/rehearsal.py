@@ -19,6 +19,8 @@ from elaswave.config import Config
 from elaswave.config.loading import names_user_code, trained_sources
 from elaswave.config.training import Source
 from elaswave.engines.pipeline.data import sources
+from elaswave.engines.pipeline.data.job_files import key_of
+from elaswave.engines.pipeline.data.listing import briefly
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 lazy from elaswave.engines.pipeline.build import configured_groups, optimizer_maker, schedule_of
@@ -42,9 +44,7 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
     `say` prints a line.
     """
     sources.check_untrained(config)
-    for source in sources.file_sources(config):
-        if not _is_slow(config, source):
-            sources.open_source(config, source, log.warning)
+    _open_sources(config, are_slow=False)
     if any(_is_slow(config, source) for source in sources.file_sources(config)):
         _try_out_in_child(_tokenize, config, None, lambda: say(READING))
     if names_user_code(config) or config.optimizer.groups:
@@ -60,9 +60,18 @@ def _is_slow(config: Config, source: Source) -> bool:
 
 def _tokenize(config: Config) -> None:
     """Open the sources that may take long, as every worker will; the cache keeps their tokens for the workers."""
+    _open_sources(config, are_slow=True)
+
+
+def _open_sources(config: Config, *, are_slow: bool) -> None:
+    """Open either the slow sources or the others; one that several blends have is opened once."""
+    distinct = dict[object, Source]()
     for source in sources.file_sources(config):
-        if _is_slow(config, source):
-            sources.open_source(config, source, log.warning)
+        distinct.setdefault((key_of(config, source), source.weight is None), source)
+    with briefly(log.warning) as tell:
+        for source in distinct.values():
+            if _is_slow(config, source) == are_slow:
+                sources.open_source(config, source, tell)
 
 
 def _try_out_in_child(trial: Trial, config: Config, patience_s: float | None, say_why: Callable[[], None]) -> None:

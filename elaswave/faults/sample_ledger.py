@@ -15,16 +15,24 @@ def audit_samples(record: RunRecord) -> tuple[int, list[str]]:
     """Return the number of earlier runs whose folders were there to be audited, and the violations in all."""
     if not record.all(Kind.PLACE):  # a script's own loop, or an earlier release
         return 0, []
-    start = record.all(Kind.PLACE)[0]
+    start = _start_of(record)
     violations = list(_read_on(record, [count for *_, count in start["sources"]], math.inf))
     num_earlier = 0
     while (earlier := _resumed_run(record.folder, start)) is not None:
-        record, later_start, start = earlier, start, earlier.all(Kind.PLACE)[0]
+        record, later_start, start = earlier, start, _start_of(earlier)
         counts = [count for *_, count in start["sources"]]
         texts = [*_read_on(record, counts, later_start["step"]), *_handed_over(start, counts, later_start)]
         violations += [f"run {record.folder.name}, {text}" for text in texts]
         num_earlier += 1
     return num_earlier, violations
+
+
+def _start_of(record: RunRecord) -> Event:
+    """Return a run's first `place` event, with the sources that later ones have added when their data came."""
+    places = record.all(Kind.PLACE)
+    first, longest = places[0], max(places, key=lambda place: len(place["sources"]))["sources"]
+    added = [[*source[:-1], 0] for source in longest[len(first["sources"]) :]]
+    return {**first, "sources": [*first["sources"], *added]}
 
 
 def _resumed_run(folder: Path, start: Event) -> RunRecord | None:
@@ -38,7 +46,7 @@ def _resumed_run(folder: Path, start: Event) -> RunRecord | None:
 
 def _read_on(record: RunRecord, counts: list[int], last_step: float) -> Iterator[str]:
     """Advance the `counts` of a run's sources by its steps up to `last_step`, and yield each gap and repeat."""
-    sources = record.all(Kind.PLACE)[0]["sources"]
+    sources = _start_of(record)["sources"]
     for step in record.all_commits:
         if step > last_step:
             return

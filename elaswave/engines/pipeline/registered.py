@@ -20,6 +20,7 @@ class RegisteredModel(Protocol):
     batches: MicroBatches
     description: Mapping[str, Any]
     stand_ins: GradientStandIns
+    open_tasks: Callable[[int], None]
 
     def follow(self, course: Course) -> None: ...
 

@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from itertools import product
+from itertools import product, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,9 @@ REPORTED = ("data", "training", "optimizer")
 """Sections whose other settings may be changed; the user is told that the bits will differ."""
 WITHOUT_EFFECT = tuple(("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split"))
 """Settings of these sections that change no bit, unless they change the identity of the data, too."""
+VALUE_CHARACTERS_MAX = 300  # a longer list is told by its first change
+
+type FileDigests = tuple[str, str, str]  # a file's name, a digest of some blocks, and one of all its bytes or none
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +42,7 @@ class SourcePlace:
         identity, size: a digest of its samples, and their number; a migrated place may lack both.
         seed, slot: select its order: `training.seed`, and its position in the blend that first had it, if any.
         count: the samples that were read, in all epochs.
+        files: those that a config's source has; none in older checkpoints.
     """
 
     name: str = ""
@@ -47,6 +51,7 @@ class SourcePlace:
     seed: int = 0
     slot: int | None = None
     count: NonNegativeInt = 0
+    files: tuple[FileDigests, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,12 +125,26 @@ class Manifest:
         options = (self.made.keys() & made.keys()) - {SEED_SETTING}
         return (
             self.step > older.step
-            and (self.corpus, self.setting("training", "seed")) == (older.corpus, older.setting("training", "seed"))
+            and (self.corpus == older.corpus or older._has_plan(settings_in(self.config)["data"]))
+            and self.setting("training", "seed") == older.setting("training", "seed")
             and all(self.made[name] == made[name] for name in options)
             and not changed_code(older.code, self.code)
         )
 
     def has_data(self, identity: str, config: Config) -> bool:
+        """Return whether a run with this config, whose data has this identity, goes on with the checkpoint's data."""
+        return self.has_corpus(identity, config) or self._has_plan(config.data.model_dump(mode="json"))
+
+    def _has_plan(self, data: Mapping[str, Any]) -> bool:
+        """Return whether a config plans the same switches to the same paths.
+
+        Their files may be made at any time, so no identity tells that. A resume compares each source that was begun.
+        """
+        stored = settings_in(self.config)["data"]
+        has_paths = any(switch.get("path") or "blend" in switch for switch in data["switches"])
+        return has_paths and bool(self.place.sources) and stored == data
+
+    def has_corpus(self, identity: str, config: Config) -> bool:
         """Return whether the checkpoint's run has trained the data that has this identity, and that a config names."""
         return self.corpus == identity or self.corpus_files == migrate.names_of_files(config.data.model_dump())
 
@@ -220,9 +239,28 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
 def changes_in(stored: Mapping[str, Any], present: Mapping[str, Any], sections: Sequence[str]) -> list[str]:
     """Return a text for each setting of some sections in which a run differs from the one that it resumes."""
     return [
-        f"{section}.{name} = {after!r}, was {stored[section][name]!r}"
+        _describe_change(f"{section}.{name}", stored[section][name], after)
         for section in sections
         for name, after in present[section].items()
         if stored[section][name] != after and (section, name, after) not in INHERITING_VALUES
         if (section, name) not in WITHOUT_EFFECT
     ]
+
+
+def _describe_change(key: str, before: Any, after: Any) -> str:
+    """Say how a setting has changed; of a long list, such as a blend, only how many entries have, and the first."""
+    if max(len(repr(before)), len(repr(after))) > VALUE_CHARACTERS_MAX and type(before) is type(after):
+        if isinstance(after, list):
+            pairs = [(number, *pair) for number, pair in enumerate(zip_longest(before, after)) if pair[0] != pair[1]]
+            number, old, new = pairs[0]
+            counts = f"{len(after):,} entries, was {len(before):,}, and {len(pairs):,} differ"
+            return f"{key} has {counts}, such as {_describe_change(f'{key}.{number}', old, new)}"
+        if isinstance(after, dict):
+            name = next(name for name in after | before if before.get(name, ...) != after.get(name, ...))
+            return _describe_change(f"{key}.{name}", before.get(name), after.get(name))
+    return f"{key} = {_shortened(after)}, was {_shortened(before)}"
+
+
+def _shortened(value: Any) -> str:
+    text = repr(value)
+    return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}..."

@@ -1,31 +1,22 @@
-"""Tells whether the files of a source have changed."""
+"""Digests the tokens of a source, and tells which of its files has changed since a checkpoint."""
 
-import contextlib
 import hashlib
-import os
-from collections.abc import Mapping
-from pathlib import Path
-from typing import Any
+from collections.abc import Sequence
+from os.path import basename
 
 import numpy as np
 
-from elaswave.base.bundled import path_or_bundled
-from elaswave.config import Config, settings_in
-from elaswave.config.loading import trained_sources
 from elaswave.engines.pipeline.data.columns import IGNORED
-from elaswave.engines.pipeline.data.files import TRAIN, files_of, ignore
-from elaswave.engines.pipeline.data.token_files import PROBED_SHARDS, Shards
-from elaswave.errors import ConfigError
-from elaswave.launch.command import MAY_DIFFER, may_differ
-from elaswave.state.checkpoint import folders, migrate
-from elaswave.state.checkpoint.manifests import MANIFEST_FILE, read_manifest
+from elaswave.engines.pipeline.data.known_files import FileArray
+from elaswave.engines.pipeline.data.listing import Listing
+from elaswave.engines.pipeline.data.token_files import Shards
+from elaswave.state.checkpoint.manifests import FileDigests
 
 DIGEST_BLOCKS = 256
-
 DIGEST_BLOCK_TOKENS = 1 << 16
 
 
-def digest_of(tokens: np.ndarray | Shards) -> str:
+def digest_of(tokens: np.ndarray | FileArray | Shards) -> str:
     """Return a digest of the length and of evenly spaced blocks, which cover all tokens unless there are many.
 
     Of shards, it covers the length of each, blocks of those that a start opens, and the start of their masks.
@@ -42,44 +33,36 @@ def digest_of(tokens: np.ndarray | Shards) -> str:
     return digest.hexdigest()[:16]
 
 
-def refuse_newer_files(config: Config, run_folder: Path | None) -> None:
-    """Raise ConfigError for files of tokens that are newer than the checkpoint, if `digest_of` may miss a change."""
-    paths = [path_or_bundled(source.path) for source in trained_sources(config) if source.kind == "tokens"]
-    checkpoint = checkpoint_with_same_files(config, run_folder) if paths else None
-    if checkpoint is None or may_differ("contents", os.environ):
-        return
-    try:
-        saved_s = (checkpoint / MANIFEST_FILE).stat().st_mtime
-        files = [file for path in paths for file in files_of("tokens", path, TRAIN, ignore)]
-        stats = {file: file.stat() for file in files}
-    except ConfigError, OSError:  # reported when the data are opened
-        return
-    size_max = DIGEST_BLOCKS * DIGEST_BLOCK_TOKENS // max(1, len(files))
-    is_covered = len(files) <= PROBED_SHARDS and all(stat.st_size <= size_max for stat in stats.values())
-    if not is_covered and (newer := [file for file, stat in stats.items() if stat.st_mtime > saved_s]):
-        which = f"{newer[0]} and {len(newer) - 1:,} more files were" if newer[1:] else f"{newer[0]} was"
-        remedy = f"copy such files with their times, or set {MAY_DIFFER}=contents to go on with them"
-        raise ConfigError("checkpoint.resume", str(checkpoint), f"{which} modified after it was saved; {remedy}")
+def file_digests(listing: Listing, *, as_one: bool) -> tuple[FileDigests, ...]:
+    """Return what a checkpoint keeps of a source's files and masks; `as_one` keeps it small, but names no file."""
+    files = tuple((file.name, file.probe, file.whole) for file in (*listing.files, *listing.masks.values()))
+    return _as_one(files) if as_one else files
 
 
-def checkpoint_with_same_files(config: Config, run_folder: Path | None) -> Path | None:
-    """Return the checkpoint that the run is to resume from, if its training began with files of the same names."""
-    present = config.model_dump(mode="json")
-    # Among earlier runs, only those of the same training count.
-    is_searched = config.checkpoint.resume == folders.AUTO and not config.checkpoint.folder
-    with contextlib.suppress(ConfigError, OSError):  # reported when the checkpoint is loaded
-        for checkpoint in folders.candidates(config.checkpoint.resume, config.checkpoint.folder, run_folder):
-            with contextlib.suppress(ConfigError):
-                stored = settings_in(read_manifest(checkpoint).config)
-                is_same_training = not is_searched or _marks_of_training(stored) == _marks_of_training(present)
-                if is_same_training and migrate.names_of_files(stored["data"]) == migrate.names_of_files(
-                    present["data"]
-                ):
-                    return checkpoint
-    return None
+def _as_one(files: Sequence[FileDigests]) -> tuple[FileDigests, ...]:
+    digest = hashlib.sha256(" ".join(probe for _, probe, _ in files).encode()).hexdigest()[:16]
+    return (("", digest, ""),) if files[0][0] else tuple(files)
 
 
-def _marks_of_training(settings: Mapping[str, Any]) -> list[Any]:
-    """Return the settings by which `checkpoint.resume = "auto"` tells trainings apart before it has their data."""
-    optimizer = settings["optimizer"]
-    return [settings["model"], settings["training"]["seed"], optimizer["name"], optimizer["lr"]]
+def _differ(file: FileDigests, other: FileDigests) -> bool:
+    """Compare two files by their probes, and by all their bytes if both were read whole."""
+    return file[1] != other[1] or bool(file[2] and other[2] and file[2] != other[2])
+
+
+def changed_files(stored: Sequence[FileDigests], present: Sequence[FileDigests]) -> str:
+    """Say which files of a source differ from a checkpoint's, whatever their names are; empty if none is known to."""
+    if not (stored and present):
+        return ""
+    if not (stored[0][0] and present[0][0]):
+        return "" if _as_one(stored) == _as_one(present) else "some of its files"
+    if len(stored) == len(present):
+        names = [new[0] for old, new in zip(stored, present, strict=True) if _differ(old, new)]
+        what = "has other contents"
+    else:
+        fewer, more = sorted((stored, present), key=len)
+        known = {probe for _, probe, _ in fewer}
+        known_names = {basename(name) for name, *_ in fewer}
+        names = [name for name, probe, _ in more if probe not in known]
+        names = names or [name for name, *_ in more if basename(name) not in known_names] or [more[-1][0]]
+        what = "is new" if more is present else "is gone"
+    return f"{names[0]} {what}" + f", and {len(names) - 1:,} more differ" * (len(names) > 1) if names else ""

@@ -8,15 +8,18 @@ one at the checkpoint's place, by the same function, so both give the same bits.
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, chain, repeat
 from typing import NamedTuple
 
 from elaswave.base.splitmix import mix
-from elaswave.config import Config
+from elaswave.config import ENDLESS, Config
 from elaswave.config.ramp import Ramp, ramp_of
 from elaswave.engines.pipeline.data.blend import Shares
 from elaswave.engines.pipeline.data.microbatch import SampleIds, shuffled_index
-from elaswave.state.checkpoint.manifests import Place, SourcePlace
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint.manifests import FileDigests, Place, SourcePlace
+
+STILL_MISSING = "has no files, and its switch is due; make them or correct the path, and resume"
 
 
 class Part(NamedTuple):
@@ -26,6 +29,7 @@ class Part(NamedTuple):
         start: the index of its first sample in the data set that has all tasks.
         weight: None unless the task is a blend.
         setting: the key that names it in the config; empty for a script's data set.
+        is_probed: its identity may miss a change of its files.
     """
 
     name: str
@@ -35,10 +39,15 @@ class Part(NamedTuple):
     weight: float | None = None
     in_order: bool = False
     setting: str = ""
+    files: tuple[FileDigests, ...] = ()
+    is_probed: bool = False
 
 
 Tasks = Mapping[int, Sequence[Part]]
-"""The parts of each task, by its first step, or by the tokens before it if the config's switches count these."""
+"""The parts of each task, by its first step, or by the tokens before it if the config's switches count these.
+
+The last tasks may await their data. Each of those has one part without samples, which names what is missing.
+"""
 
 
 class _Reader(NamedTuple):
@@ -81,7 +90,7 @@ def _begin_phase(place: Place, parts: Sequence[Part], seed: int) -> Phase:
     for slot, part in enumerate(parts):
         if (number := numbers.setdefault(part.identity, len(sources))) == len(sources):
             sources.append(SourcePlace(identity=part.identity, slot=None if part.weight is None else slot))
-        sources[number] = replace(sources[number], name=part.name, size=part.size, seed=seed)
+        sources[number] = replace(sources[number], name=part.name, size=part.size, seed=seed, files=part.files)
     first_ids = list(accumulate((source.size for source in sources), initial=0))
     shares = Shares([part.weight or 1 for part in parts])
     readers = []
@@ -95,7 +104,10 @@ def _begin_phase(place: Place, parts: Sequence[Part], seed: int) -> Phase:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Course:
-    """The steps after the `origin`; `plan_course` makes it. `first_steps` has that of each phase."""
+    """The steps after the `origin`; `plan_course` makes it. `first_steps` has that of each task.
+
+    A task that awaits its data has no phase.
+    """
 
     config: Config
     tasks: Tasks
@@ -108,6 +120,23 @@ class Course:
     def last_step(self) -> int:
         return self.config.last_step(self.origin.step, self.origin.samples)
 
+    @property
+    def awaited_step(self) -> int:
+        """The first step whose data is not open; beyond any step if all is."""
+        return self.first_steps[len(self.phases)] if len(self.first_steps) > len(self.phases) else 2 * ENDLESS
+
+    @property
+    def num_open_tasks(self) -> int:
+        return sum(bool(parts[0].size) for parts in self.tasks.values())
+
+    def sources(self) -> list[tuple[str, str, int, str, int]]:
+        """Return each source's name, digest, size and key of its order, and the samples read of it at the origin."""
+        counts = chain((source.count for source in self.origin.sources), repeat(0))
+        return [
+            (source.name, source.identity, source.size, f"{source.seed} {source.slot}", count)
+            for source, count in zip(self.phases[-1].place.sources, counts, strict=False)
+        ]
+
     def micro_batches(self, step: int) -> int:
         return self.ramp.batch_of(step)[1] // self.config.training.micro_batch_size
 
@@ -118,7 +147,7 @@ class Course:
         return self.ramp.samples_after(step) * (length or self.origin.targets_per_sample)
 
     def phase_of(self, step: int) -> Phase:
-        return self.phases[bisect_right(self.first_steps, step, lo=1) - 1]
+        return self.phases[bisect_right(self.first_steps, step, 1, len(self.phases)) - 1]
 
     def place_after(self, step: int) -> Place:
         return self.phase_of(step).place_at(step, self.ramp.samples_after(step))
@@ -166,6 +195,10 @@ def plan_course(config: Config, tasks: Tasks, origin: Place) -> Course:
         by_first_step[max(first_step, origin.step + 1)] = parts
     phases = list[Phase]()
     for first_step, parts in by_first_step.items():
+        if not parts[0].size and not phases:
+            raise ConfigError(parts[0].setting, parts[0].name, STILL_MISSING)
+        if not parts[0].size:
+            break
         place = phases[-1].place_at(first_step - 1, ramp.samples_after(first_step - 1)) if phases else origin
         phases.append(_begin_phase(place, parts, config.training.seed))
     first_steps = tuple(by_first_step)

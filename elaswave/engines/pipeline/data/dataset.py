@@ -4,6 +4,7 @@ import hashlib
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,17 +15,19 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.base.splitmix import mix
-from elaswave.config import SOURCES, Config, Data, Model
+from elaswave.config import SOURCES, Config, Model
 from elaswave.config.training import TOKEN_SOURCES, Source, tasks_of
 from elaswave.engines.pipeline.data.blend import Blend
-from elaswave.engines.pipeline.data.contents import digest_of
+from elaswave.engines.pipeline.data.contents import DIGEST_BLOCK_TOKENS, DIGEST_BLOCKS, digest_of, file_digests
 from elaswave.engines.pipeline.data.course import Part, Tasks
 from elaswave.engines.pipeline.data.files import Tell, ignore
 from elaswave.engines.pipeline.data.held_out import Subset, hold_out
+from elaswave.engines.pipeline.data.job_files import JobFiles, key_of, list_files, with_tasks
+from elaswave.engines.pipeline.data.known_files import FileArray
+from elaswave.engines.pipeline.data.listing import Listing
 from elaswave.engines.pipeline.data.microbatch import SampleIds, permute
 from elaswave.engines.pipeline.data.sources import (
     check_size,
-    check_untrained,
     check_vocabulary,
     document_end,
     held_out_sources,
@@ -40,6 +43,8 @@ from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.models.transformer import MASK
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.models.huggingface import check_document_masking
+
+NAMED_FILES_MAX = 50_000  # of which a checkpoint has the digests one by one
 
 
 class Dataset(Protocol):
@@ -70,7 +75,7 @@ class TokenDataset:
 
     repeatable = True
 
-    def __init__(self, tokens: np.ndarray | Shards, sequence_length: int, vocabulary: int) -> None:
+    def __init__(self, tokens: np.ndarray | FileArray | Shards, sequence_length: int, vocabulary: int) -> None:
         self._tokens = tokens
         self.num_tokens = len(tokens)
         self.sequence_length = sequence_length
@@ -87,6 +92,10 @@ class TokenDataset:
         return torch.from_numpy(tokens)
 
     def identity(self) -> str:
+        return self._identity
+
+    @cached_property
+    def _identity(self) -> str:
         return digest_of(self._tokens)
 
 
@@ -207,14 +216,22 @@ def tasks_in(dataset: Dataset) -> Tasks:
     return tasks
 
 
-def named_tasks(tasks: Tasks, data: Data) -> Tasks:
-    """Give the parts of a config's data set the names and the settings that they have in the config."""
+def named_tasks(tasks: Tasks, config: Config, files: JobFiles) -> Tasks:
+    """Give the parts of a config's data set their files, and their names and settings in the config."""
+    as_one = sum(len(listing.files) + len(listing.masks) for listing in files.listings.values()) > NAMED_FILES_MAX
+    digests = {key: file_digests(listing, as_one=as_one) for key, listing in files.listings.items()}
+    samples_digested = DIGEST_BLOCKS * DIGEST_BLOCK_TOKENS // (2 * config.model.sequence_length)  # with their labels
     return {
         start: [
-            part._replace(name=source.path or source.kind, setting=source.key if source.path else source.kind_key)
+            part._replace(
+                name=source.path or source.kind,
+                setting=source.key if source.path else source.kind_key,
+                files=digests.get(key_of(config, source), ()),
+                is_probed=source.kind == "tokens" or part.size > samples_digested,
+            )
             for part, source in zip(tasks[start], sources, strict=True)
         ]
-        for start, sources in tasks_of(data).items()
+        for start, sources in tasks_of(config.data).items()
     }
 
 
@@ -242,19 +259,25 @@ def build_dataset(config: Config) -> Dataset:
     return split_data(config)[0]
 
 
-def split_data(config: Config, tell: Tell = ignore) -> tuple[Dataset, dict[str, Dataset]]:
-    """Open a config's data; returns the samples to train on, and the held-out sets by name."""
+def split_data(
+    config: Config, tell: Tell = ignore, files: JobFiles | None = None, opened: dict[Source, Dataset] | None = None
+) -> tuple[Dataset, dict[str, Dataset]]:
+    """Open a config's data; returns the samples to train on, and the held-out sets by name.
+
+    Args:
+        files: those of the job, which also tell how many tasks to open. By default, all are listed now.
+        opened: has the sources that are open already, and gets the others.
+    """
     config = complete(config)
-    check_untrained(config)
-    tasks = tasks_of(config.data)
+    files = files or list_files(config, {})
+    opened = {} if opened is None else opened
+    present = with_tasks(config, files.num_tasks)
+    tasks = tasks_of(present.data)
     firsts = _first_uses(tasks.values())
-    opened = {
-        source: _open(config, source, number, tell)
-        for number, task in enumerate(tasks.values())
-        for source in task
-        if firsts[source] == source
-    }
-    opened |= {source: _open(config, source, 0, tell) for source in held_out_sources(config)}
+    numbers = {source: n for n, task in enumerate(tasks.values()) for source in task if firsts[source] == source}
+    for source, number in (numbers | dict.fromkeys(held_out_sources(present), 0)).items():
+        if source not in opened:
+            opened[source] = _open(config, source, number, tell, files.listings.get(key_of(config, source)))
     batch_format = _batch_format(config, opened.values())
 
     def with_batches(dataset: Dataset, source: Source) -> Dataset:
@@ -339,7 +362,7 @@ def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:
     return hold_out(dataset, count, is_shuffled=not is_text)
 
 
-def _open(config: Config, source: Source, number: int, tell: Tell) -> Dataset:
+def _open(config: Config, source: Source, number: int, tell: Tell, listing: Listing | None) -> Dataset:
     """Open the data set of a source, and check that it has enough samples.
 
     Args:
@@ -352,7 +375,7 @@ def _open(config: Config, source: Source, number: int, tell: Tell) -> Dataset:
         dataset = call_factory(source.kind_key, source.kind, SOURCE_FACTORIES[source.kind], config, number)
     elif source.kind == "masked":
         dataset = _open_masked(model)
-    elif isinstance(tokens := open_source(config, source, tell), Rows):
+    elif isinstance(tokens := open_source(config, source, tell, listing), Rows):
         return RowDataset(tokens, model.vocabulary)
     elif isinstance(tokens, Shards) and tokens.masks:
         return LabeledTokenDataset(tokens, model.sequence_length, model.vocabulary)

@@ -9,8 +9,11 @@ from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
+from elaswave.base.formatting import counted
 from elaswave.base.grouping import grouped
+from elaswave.engines.pipeline.data.contents import changed_files
 from elaswave.engines.pipeline.data.course import Course, plan_course
+from elaswave.engines.pipeline.data.listing import SOURCES_SHOWN
 from elaswave.errors import ConfigError
 from elaswave.launch.command import Command, may_differ
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Place
@@ -26,8 +29,8 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
         changed: the settings that differ from the checkpoint's, from `check_manifest`.
         has_data: the data as a whole are those of the checkpoint.
     """
-    parts = list(chain.from_iterable(course.tasks.values()))
-    present = {part.identity for part in parts}
+    parts = [part for part in chain.from_iterable(course.tasks.values()) if part.size]
+    present = {part.identity: part for part in parts}
     stored = {source.identity for source in place.sources}
     by_name = grouped((part.name, part) for part in parts if part.identity not in stored)
     # A migrated place may lack the identities. It lists the parts of all tasks, and the settings tell what has changed.
@@ -38,20 +41,24 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
     for number, source in enumerate(sources):
         namesakes = by_name.get(source.name, [])
         candidates = [part for part in parts[number : number + 1] if is_by_position or part in namesakes] or namesakes
-        if source.identity in present or not candidates:
+        if (part := present.get(source.identity) or next(iter(candidates), None)) is None:
             continue
-        part = candidates[0]
-        is_same = has_data or (keeps_samples and not source.identity)
+        files = changed_files(source.files, part.files)
+        if source.identity in present:
+            is_same = not (files and part.is_probed)
+        else:
+            is_same = has_data or (keeps_samples and not source.identity)
         if part.setting and source.count and not (is_same or may_differ("contents", os.environ)):
-            cause = "the settings that read it" if of_data and not keeps_samples else "its files"
+            cause = "the settings that read it" if of_data and not keeps_samples and not files else "its files"
             why = (
-                f"has read {source.count:,} samples of {part.name} ({part.setting}), and {cause} have changed since, "
-                "so samples would be lost and repeated. Undo that, or add new data as a source of its own. "
-                "A later release may also read the same files differently. "
+                f"has read {source.count:,} samples of {part.name} ({part.setting}), and {cause} have changed since"
+                f"{f' ({files})' if files else ''}, so samples would be lost and repeated. "
+                "Undo that, or add new data as a source of its own. "
+                f"{'' if files else 'A later release may also read the same files differently. '}"
                 f"To go on anyway: {Command.of_this_job().allowing('contents')}"
             )
             raise ConfigError(RESUME_SETTING, str(checkpoint), why)
-        sources[number] = replace(source, identity=part.identity)
+        sources[number] = replace(source, identity=part.identity, files=part.files)
     targets = place.targets_per_sample or course.origin.targets_per_sample
     resumed = plan_course(
         course.config, course.tasks, replace(place, sources=tuple(sources), targets_per_sample=targets)
@@ -60,17 +67,22 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
         if before.seed != after.seed and before.count % after.size:
             why = f"would shuffle {after.name} anew within an epoch, and so repeat samples; resume with {before.seed}"
             raise ConfigError("training.seed", after.seed, why)
-    return resumed
+    # Newcomers are sent the origin, and have the files of the sources that are read from there on.
+    read = {reader.number for reader in resumed.phases[0].readers}
+    sources = [replace(source, files=()) if number in read else source for number, source in enumerate(sources)]
+    return replace(resumed, origin=replace(resumed.origin, sources=tuple(sources)))
 
 
 def describe_sources(course: Course) -> str:
     """Say where each source is at the start of a course, and which ones its first steps don't read."""
     phase = course.phases[0]
     read = {reader.number for reader in phase.readers}
-    return "; ".join(
+    texts = [
         f"{source.name} {'goes on after' if number in read else 'rests after'} {source.count:,} samples"
         if source.count
         else f"{source.name} begins"
         for number, source in enumerate(phase.place.sources)
         if source.count or number in read
-    )
+    ]
+    more = len(texts) - SOURCES_SHOWN
+    return "; ".join(texts[:SOURCES_SHOWN]) + f"; and {counted(more, 'more source')}" * (more > 0)

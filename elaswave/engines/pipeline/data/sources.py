@@ -12,6 +12,7 @@ from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import Source
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
+from elaswave.engines.pipeline.data.listing import Listing
 from elaswave.engines.pipeline.data.packing import pack
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
@@ -43,7 +44,7 @@ def file_sources(config: Config) -> list[Source]:
     return [source for source in (*trained_sources(config), *held_out_sources(config)) if source.kind in FILE_SOURCES]
 
 
-def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
+def open_source(config: Config, source: Source, tell: Tell = ignore, listing: Listing | None = None) -> Tokens:
     """Open the tokens of one source of a completed config; raise ConfigError if it can't be trained or evaluated."""
 
     def tell_of_source(line: str) -> None:
@@ -56,7 +57,7 @@ def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
     length = config.model.sequence_length
     with naming(source):
         tokens, files = open_tokens(
-            source.kind, path, data, split=split, model_folder=_folder_of(config), tell=tell_of_source
+            source.kind, path, data, split=split, listing=listing, model_folder=_folder_of(config), tell=tell_of_source
         )
     if isinstance(tokens, Rows):
         tokens = _fitted(tokens, length, tell_of_source)

@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -43,7 +44,11 @@ class RowDataset:
         return torch.from_numpy(pairs.T)
 
     def identity(self) -> str:
-        text = f"{digest_of(self._rows.pairs.reshape(-1))} {digest_of(self._rows.index.reshape(-1))}"
+        return self._identity
+
+    @cached_property
+    def _identity(self) -> str:
+        text = f"{digest_of(self._rows.pairs.flatten())} {digest_of(self._rows.index.reshape(-1))}"
         return hashlib.sha256(text.encode()).hexdigest()[:16] + "-packed" * (self._rows.sample_ends is not None)
 
 

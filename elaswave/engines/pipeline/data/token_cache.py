@@ -1,10 +1,11 @@
-"""The files in `~/.cache/elaswave` that hold tokenized data. One process of a machine writes them, and all map them.
+"""The files in `~/.cache/elaswave` that hold tokenized data. One process of a machine writes them, and all read them.
 
 A file has its name only when it is whole and on the disk. What a killed writer has left is removed by the next one.
 """
 
 import contextlib
 import hashlib
+import math
 import os
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -17,6 +18,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.file_lock import locked
 from elaswave.base.files import write_file
 from elaswave.engines.pipeline.data.columns import DOCUMENT_START
+from elaswave.engines.pipeline.data.known_files import FileArray, KnownFile, Reader, know
 from elaswave.errors import ConfigError
 
 CACHE_VARIABLE = "XDG_CACHE_HOME"
@@ -38,7 +40,7 @@ class Rows(NamedTuple):
         sample_ends: if rows are packed, the row behind the last one of each sample. Otherwise each is a sample.
     """
 
-    pairs: np.ndarray
+    pairs: FileArray
     index: np.ndarray
     sample_ends: np.ndarray | None = None
 
@@ -47,18 +49,16 @@ class Rows(NamedTuple):
         return len(self.index if self.sample_ends is None else self.sample_ends)
 
 
-def cached(settings: str, files: Sequence[Path], write: Callable[[Path], None]) -> Path:
-    """Return the cache's file for these settings and the present state of the files, after making it if it is missing.
+def cached(settings: str, files: Sequence[KnownFile], write: Callable[[Path], None]) -> Path:
+    """Return the cache's file for these settings and files, after making it if it is missing.
 
     `write` gets its path without a suffix, and passes that to `write_stream` or `write_rows`.
     """
-    digest = hashlib.sha256(f"{CACHE_FORMAT} {settings}".encode())
-    for file in files:
-        state = file.stat()
-        digest.update(os.fsencode(f"{file.resolve()} {state.st_size} {state.st_mtime_ns}"))
-    stem = _cache_folder() / digest.hexdigest()[:24]
-    candidates = [stem.with_suffix(suffix) for suffix in (*STREAM_TYPES, INDEX_SUFFIX)]
-    why_late = f"another worker has not finished tokenizing {files[0]}"
+    if made := next(filter(Path.exists, _candidates(settings, files)), None):
+        return made  # whatever has become of the files since they were listed
+    candidates = _candidates(settings, [Reader(file).check() for file in files])  # this node may have its own copies
+    stem = candidates[0].with_suffix("")
+    why_late = f"another worker has not finished tokenizing {files[0].name}"
     with locked(stem.with_suffix(".lock"), Deadline(TOKENIZING_S), why_late):  # one makes the file, the others wait
         if not any(map(Path.exists, candidates)):
             for unfinished in stem.parent.glob(f".{stem.name}.*"):
@@ -68,11 +68,20 @@ def cached(settings: str, files: Sequence[Path], write: Callable[[Path], None]) 
     return next(filter(Path.exists, candidates))
 
 
-def read(file: Path) -> np.ndarray | Rows:
-    """Map a file that `cached` has returned."""
+def _candidates(settings: str, files: Sequence[KnownFile]) -> list[Path]:
+    """Return the names that the tokens of some files may have. Their times count, as a probe may miss a change."""
+    digest = hashlib.sha256(f"{CACHE_FORMAT} {settings}".encode())
+    for file in files:
+        digest.update(os.fsencode(f"{file.path.resolve()} {file.probe} {file.stamp[1]}"))
+    stem = _cache_folder() / digest.hexdigest()[:24]
+    return [stem.with_suffix(suffix) for suffix in (*STREAM_TYPES, INDEX_SUFFIX)]
+
+
+def read(file: Path) -> FileArray | Rows:
+    """Open a file that `cached` has returned."""
     if file.suffix != INDEX_SUFFIX:
-        return _mapped(file, STREAM_TYPES[file.suffix])
-    return Rows(_mapped(file.with_suffix(ROWS_SUFFIX), np.int32).reshape(-1, 2), _mapped(file, np.int64).reshape(-1, 4))
+        return _opened(file, STREAM_TYPES[file.suffix])
+    return Rows(_opened(file.with_suffix(ROWS_SUFFIX), np.int32, 2), _opened(file, np.int64, 4)[:])
 
 
 def write_stream(stem: Path, suffix: str, parts: Iterable[Any]) -> None:
@@ -105,8 +114,11 @@ def _write(file: Path, dtype: type, parts: Iterable[Any]) -> None:
     write_file(file, write_parts, is_durable=True)
 
 
-def _mapped(file: Path, dtype: type) -> np.ndarray:
-    return np.memmap(file, dtype, mode="r") if file.stat().st_size else np.empty(0, dtype)
+def _opened(path: Path, dtype: type, *row: int) -> FileArray:
+    """Open an array whose rows have a shape. It stays open, so the cache may be emptied under a job."""
+    reader = Reader(know(path), stays_open=True, remedy="delete it")
+    count = reader.check().size // (np.dtype(dtype).itemsize * math.prod(row))
+    return FileArray(reader, np.dtype(dtype), (count, *row))
 
 
 def _cache_folder() -> Path:

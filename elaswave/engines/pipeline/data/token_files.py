@@ -1,4 +1,4 @@
-"""Maps files of token ids as their writers meant them, and joins shards into one stream.
+"""Reads files of token ids as their writers meant them, and joins shards into one stream.
 
 | writer | what tells the type |
 |---|---|
@@ -14,8 +14,7 @@ each is checked when it is first read, as is its mask; see `token_folders`.
 
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
-from functools import lru_cache
+from collections.abc import Callable
 from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
@@ -23,12 +22,12 @@ from typing import NamedTuple
 import numpy as np
 
 from elaswave.engines.pipeline.data.columns import IGNORED
+from elaswave.engines.pipeline.data.known_files import FileArray, Reader
+from elaswave.engines.pipeline.data.listing import Listing
 from elaswave.engines.pipeline.data.text_files import CONTROLS, SNIFFED_BYTES, wrapper_format
-from elaswave.engines.pipeline.data.token_folders import mask_of
 from elaswave.errors import ConfigError
 
 PROBED_SHARDS = 64
-MAPPED_FILES_MAX = 128  # each map holds a file descriptor
 LLM_C_HEADER_BYTES = 1024
 LLM_C_TYPES = {20240520: "<u2", 20240801: "<u4"}  # by magic number: GPT-2's tokens, and Llama 3's
 LLM_C_EVALUATION = 20240522
@@ -44,6 +43,9 @@ class Layout(NamedTuple):
     dtype: np.dtype
     offset: int = 0
 
+    def tokens_in(self, size: int) -> int:
+        return (size - self.offset) // self.dtype.itemsize
+
 
 PLAIN = Layout(np.dtype("<u2"))
 
@@ -56,22 +58,28 @@ class Shards:
         masks: of each file, the one that says which tokens are targets; empty if all are.
     """
 
-    def __init__(self, files: Sequence[Path], dtype: str) -> None:
-        """List the files' lengths, opening only a few; `dtype` is `data.dtype`."""
-        self._sizes = {file: size for file in files if (size := file.stat().st_size)}
-        self._files = list(self._sizes)
+    def __init__(self, listing: Listing, dtype: str) -> None:
+        """Find the files' lengths, opening only a few; `dtype` is `data.dtype`."""
+        files = [file for file in listing.files if file.size]
         self._dtype = dtype
-        if not self._files:
+        if not files:
             raise ValueError("it is empty")
-        self.masks = {file: mask for file in self._files if (mask := mask_of(file))}
-        if self.masks and (bare := [file for file in self._files if file not in self.masks]):
+        self.masks = {file.path: listing.masks[file.name].path for file in files if file.name in listing.masks}
+        if self.masks and (bare := [file.name for file in files if file.name not in listing.masks]):
             raise ValueError(f"{bare[0]} lacks the mask that others have; copy that, or give it a place in data.blend")
-        last = len(self._files) - 1
+        self._readers = [Reader(file) for file in files]
+        self._mask_readers = [Reader(listing.masks[file.name]) for file in files if self.masks]
+        last = len(files) - 1
         self._probed = sorted({number * last // (PROBED_SHARDS - 1) for number in range(PROBED_SHARDS)})
-        layouts = {layout_of(self._files[number], dtype) for number in self._probed}
-        self._layouts = [*layouts] * (last + 1) if len(layouts) == 1 else [layout_of(f, dtype) for f in self._files]
-        sizes = zip(self._sizes.values(), self._layouts, strict=True)
-        self.lengths = [(size - layout.offset) // layout.dtype.itemsize for size, layout in sizes]
+        self._arrays = {number: _tokens_in(self._readers[number], dtype) for number in self._probed}
+        if len(layouts := {Layout(array.dtype, array.offset) for array in self._arrays.values()}) > 1:
+            self._arrays = {number: _tokens_in(reader, dtype) for number, reader in enumerate(self._readers)}
+        self._mask_arrays = dict[int, FileArray]()
+        self._layout = layout = layouts.pop()  # of the files that are not opened yet
+        self.lengths = [
+            len(self._arrays[number]) if number in self._arrays else layout.tokens_in(file.size)
+            for number, file in enumerate(files)
+        ]
         self._starts = list(accumulate(self.lengths, initial=0))
         self.probed_labels(1)  # a mask that doesn't fit is refused before the workers start
 
@@ -96,56 +104,61 @@ class Shards:
             start = self._starts[number + 1]
         return np.concatenate(parts)
 
-    def probed(self) -> list[np.ndarray]:
+    def probed(self) -> list[FileArray]:
         """Return the tokens of a few evenly spaced files."""
-        return [self._shard(number, slice(None)) for number in self._probed]
+        return [self._arrays[number] for number in self._probed]
 
     def probed_labels(self, count: int) -> list[np.ndarray]:
         """Return the first `count` labels of the same files; none if they have no masks."""
         return [self._labels(number, slice(count)) for number in self._probed if self.masks]
 
     def _shard(self, number: int, span: slice) -> np.ndarray:
-        file = self._files[number]
-        return _map(self, file, self._sizes[file], self._layouts[number], self._dtype)[span]
+        if number not in self._arrays:
+            array = _tokens_in(self._readers[number], self._dtype)
+            if Layout(array.dtype, array.offset) != self._layout:
+                why = "it has another header or type than the other shards; give it a place in data.blend"
+                raise ConfigError("data.path", array.reader.file.name, f"cannot be read: {why}")
+            self._arrays[number] = array
+        return self._arrays[number][span]
 
     def _labels(self, number: int, span: slice) -> np.ndarray:
-        file = self.masks[self._files[number]]
-        mask = _map_mask(self, file, self.lengths[number])[span]
-        is_target = mask >= 0 if file.suffix == ".bin" else mask != 0
+        reader = self._mask_readers[number]
+        if number not in self._mask_arrays:
+            self._mask_arrays[number] = _mask_in(reader, self.lengths[number])
+        mask = self._mask_arrays[number][span]
+        is_target = mask >= 0 if reader.file.name.endswith(".bin") else mask != 0
         return np.where(is_target, self._shard(number, span).astype(np.int64), IGNORED)
 
 
-@lru_cache(MAPPED_FILES_MAX)
-def _map(owner: Shards, file: Path, size: int, layout: Layout, dtype: str) -> np.ndarray:
-    """Map a shard, after checking that it has the size and layout with which `owner` has listed it."""
+def _tokens_in(reader: Reader, dtype: str) -> FileArray:
+    """Open a shard as its header or index says, or else as `dtype` does."""
+    file = reader.check()
     try:
-        if file.stat().st_size != size:
-            raise ValueError("it has changed since the job began")
-        if layout_of(file, dtype) != layout:
-            raise ValueError("it has another header or type than the other shards; give it a place in data.blend")
-        return np.memmap(file, layout.dtype, "r", layout.offset)
-    except ConfigError:
-        raise
-    except (OSError, ValueError) as error:
-        raise ConfigError("data.path", str(file), f"cannot be read: {error}") from error
+        layout = layout_of(file.path, dtype)
+    except OSError as error:
+        raise ConfigError("data.path", file.name, f"cannot be read: {error}") from error
+    return FileArray(reader, layout.dtype, (layout.tokens_in(file.size),), layout.offset)
 
 
-@lru_cache(MAPPED_FILES_MAX)
-def _map_mask(owner: Shards, file: Path, length: int) -> np.ndarray:
-    """Map the booleans or the labels of one of `owner`'s shards, after checking that each of its tokens has one."""
+def _mask_in(reader: Reader, length: int) -> FileArray:
+    """Open the booleans or the labels of a shard, after checking that each of its tokens has one."""
+    file = reader.check()
     try:
-        if _read_at(file, 0, len(np.lib.format.MAGIC_PREFIX)) == np.lib.format.MAGIC_PREFIX:
-            mask = np.load(file, mmap_mode="r").reshape(-1)
+        if _read_at(file.path, 0, len(np.lib.format.MAGIC_PREFIX)) == np.lib.format.MAGIC_PREFIX:
+            array = np.load(file.path, mmap_mode="r")  # only its header is read
+            if not array.flags.c_contiguous:
+                raise ValueError("its rows are not stored one by one; save it in C order")
+            layout = Layout(array.dtype, array.offset)
         else:
-            mask = np.memmap(file, layout_of(file, "int32").dtype if file.suffix == ".bin" else bool, "r")
+            layout = Layout(layout_of(file.path, "int32").dtype if file.name.endswith(".bin") else np.dtype(bool))
     except ConfigError:
         raise
     except (OSError, ValueError) as error:
-        raise ConfigError("data.path", str(file), f"cannot be read as a mask: {error}") from error
-    if len(mask) != length:
+        raise ConfigError("data.path", file.name, f"cannot be read as a mask: {error}") from error
+    if (count := layout.tokens_in(file.size)) != length:
         remedy = "copy it again, set the right data.dtype, or move it away to train all tokens"
-        raise ConfigError("data.path", str(file), f"masks {len(mask):,} tokens, but there are {length:,}; {remedy}")
-    return mask
+        raise ConfigError("data.path", file.name, f"masks {count:,} tokens, but there are {length:,}; {remedy}")
+    return FileArray(reader, layout.dtype, (length,), layout.offset)
 
 
 def layout_of(file: Path, dtype: str) -> Layout:

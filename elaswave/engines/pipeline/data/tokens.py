@@ -6,7 +6,6 @@ In CSV, commas, semicolons, tabs or `|` separate columns, whose names match rega
 """
 
 import contextlib
-import hashlib
 import lzma
 import sysconfig
 from collections.abc import Iterable, Iterator, Sequence, Sized
@@ -24,61 +23,83 @@ from elaswave.config.training import BINARY
 from elaswave.engines.pipeline.data import token_cache
 from elaswave.engines.pipeline.data.columns import Kind, Row
 from elaswave.engines.pipeline.data.documents import encode_completions, encode_documents
-from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
+from elaswave.engines.pipeline.data.files import TRAIN, Tell, ignore
+from elaswave.engines.pipeline.data.known_files import FileArray, KnownFile, Reader, know
+from elaswave.engines.pipeline.data.listing import Listing, listing_of
 from elaswave.engines.pipeline.data.row_files import encoding_of, has_rows, rows_of
 from elaswave.engines.pipeline.data.text_files import joined_bytes, text_parts
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
-from elaswave.engines.pipeline.models.tokenizer import end_of_text, files_beside, load_tokenizer
+from elaswave.engines.pipeline.models.tokenizer import digests_of, end_of_text, load_tokenizer
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.data.chats import encode_chats
 
-Tokens = np.ndarray | Shards | Rows
+Tokens = np.ndarray | FileArray | Shards | Rows
 STDLIB_BYTES_MAX = 4 << 20
-HELD_BYTES_MAX = 16 << 20  # each process holds texts up to this size; larger ones are mapped from a file that all share
+HELD_BYTES_MAX = 16 << 20  # each process holds texts up to this size; larger ones are read from a file that all share
 PROGRESS_S = 5.0  # until the first line of progress; each further one takes twice as long, up to `PROGRESS_S_MAX`
 PROGRESS_S_MAX = 60.0
 
 
 def open_tokens(
-    source: str, path: Path, data: Data, *, split: str = TRAIN, model_folder: Path | None = None, tell: Tell = ignore
+    source: str,
+    path: Path,
+    data: Data,
+    *,
+    split: str = TRAIN,
+    listing: Listing | None = None,
+    model_folder: Path | None = None,
+    tell: Tell = ignore,
 ) -> tuple[Tokens, list[Path]]:
     """Return the tokens that a source has at `path`, a stream of integers or rows with labels, and their files.
 
     Args:
         data: its `tokenizer` is a file, or empty.
         split: see `files_of`.
+        listing: the files that the job has begun with; without it, they are listed now.
         model_folder: has the config.json of a model of transformers, which may name the end of text.
     """
     try:
         if source == "stdlib":
             if not data.tokenizer:
                 return np.frombuffer(stdlib_text(), np.uint8), []
-            files = _stdlib_files()
-        else:
-            files = files_of(source, path, split, tell)
+            listing = Listing(tuple(map(know, _stdlib_files())))
+        listing = listing or listing_of(source, path, split)
+        for note in listing.notes:
+            tell(note)
+        files = [file.path for file in listing.files]
         if source == "tokens":
-            return Shards(files, data.dtype), files
+            return Shards(listing, data.dtype), files
         if data.encoding != BINARY and all(map(is_table, files)):
             source = "datasets"
         if source == "datasets" or data.tokenizer or any(has_rows(file, data) for file in files):
-            return Tokenizing(source, path, files, data, model_folder).tokens(tell), files
-        if sum(file.stat().st_size for file in files) > HELD_BYTES_MAX:
+            return Tokenizing(source, path, listing.files, data, model_folder).tokens(tell), files
+        if sum(file.size for file in listing.files) > HELD_BYTES_MAX:
             with contextlib.suppress(ConfigError, OSError):  # there is no room for a cache
-                return Tokenizing(source, path, files, data, model_folder).tokens(tell), files
-        return np.frombuffer(b"".join(joined_bytes(files, data.encoding)), np.uint8), files
+                return Tokenizing(source, path, listing.files, data, model_folder).tokens(tell), files
+        return np.frombuffer(b"".join(joined_bytes(_unchanged(listing.files), data.encoding)), np.uint8), files
     except ConfigError:
         raise
     except (OSError, ValueError, EOFError, lzma.LZMAError) as error:
         raise ConfigError("data.path", str(path), f"cannot be read: {error}") from error
 
 
+def _unchanged(files: Iterable[KnownFile]) -> Iterator[Path]:
+    """Yield the path of each file; raise ConfigError unless it has its known contents before and after it is read."""
+    for file in files:
+        checked = Reader(file).check()
+        yield file.path
+        Reader(checked).check()
+
+
 class Tokenizing:
     """Turns the texts or rows of some files into tokens, by way of the cache."""
 
-    def __init__(self, source: str, path: Path, files: Sequence[Path], data: Data, model_folder: Path | None) -> None:
+    def __init__(
+        self, source: str, path: Path, files: Sequence[KnownFile], data: Data, model_folder: Path | None
+    ) -> None:
         """Load the tokenizer and find its end of text; the arguments are those of `open_tokens`."""
-        formats = {format_of(file) for file in files}
+        formats = {format_of(file.path) for file in files}
         self._path = path
         self._files = files
         self._data = data
@@ -88,12 +109,10 @@ class Tokenizing:
         self._has_rows = source == "datasets" and not (formats == {"text"} and self._tokenizer is not None)
         self._num_files_begun = 0
 
-    def tokens(self, tell: Tell) -> np.ndarray | Rows:
+    def tokens(self, tell: Tell) -> FileArray | Rows:
         """Return the tokens from the cache, where they are written first if they are missing."""
         data = self._data
-        tokenizer_files = [Path(data.tokenizer), *files_beside(data.tokenizer)] if data.tokenizer else []
-        digests = [hashlib.sha256(file.read_bytes()).hexdigest() for file in tokenizer_files]
-        settings = f"{self._has_rows} {data.column} {data.encoding} {self._end} {digests}"
+        settings = f"{self._has_rows} {data.column} {data.encoding} {self._end} {digests_of(data.tokenizer)}"
         file = token_cache.cached(settings, self._files, self._write)
         if self._tokenizer is not None and self._end is None and file.suffix in (".uint16", ".uint32"):
             remedy = "save a tokenizer_config.json with its eos_token beside the tokenizer.json"
@@ -104,7 +123,7 @@ class Tokenizing:
         """Tokenize all files, and write the result into the cache."""
         files = self._counted_files()
         if not self._has_rows:
-            if self._tokenizer is None and not any(has_rows(file, self._data) for file in self._files):
+            if self._tokenizer is None and not any(has_rows(file.path, self._data) for file in self._files):
                 parts = joined_bytes(files, self._data.encoding)
                 token_cache.write_stream(stem, ".uint8", (np.frombuffer(part, np.uint8) for part in parts))
             else:
@@ -166,7 +185,7 @@ class Tokenizing:
         return kind, map(checked, chain([first], rows))
 
     def _counted_files(self) -> Iterator[Path]:
-        for file in self._files:
+        for file in _unchanged(self._files):
             self._num_files_begun += 1
             yield file
 

@@ -1,7 +1,10 @@
 """Loads a tokenizer.json, and finds what belongs to it: its end of text and its chat template."""
 
+import hashlib
 import json
-from collections.abc import Mapping
+import os
+from collections.abc import Callable, Mapping
+from functools import lru_cache, wraps
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +16,25 @@ from elaswave.errors import ConfigError
 SETTINGS_FILES = ("tokenizer_config.json", "special_tokens_map.json")
 
 
+def _read_once[T](read: Callable[[str], T]) -> Callable[[str], T]:
+    """Keep what is read of a tokenizer for as long as its files stay as they are, as each source asks for it."""
+    kept = lru_cache(1)(lambda path, _stamps: read(path))
+
+    @wraps(read)
+    def read_unless_kept(path: str) -> T:
+        statuses = map(os.stat, filter(os.path.exists, [path, *files_beside(path)]))
+        return kept(path, tuple((status.st_ino, status.st_size, status.st_ctime_ns) for status in statuses))
+
+    return read_unless_kept
+
+
+@_read_once
+def digests_of(path: str) -> list[str]:
+    """Return a digest of a tokenizer.json, and of each file that belongs to it; none without a path."""
+    return [hashlib.sha256(file.read_bytes()).hexdigest() for file in [Path(path), *files_beside(path)] if path]
+
+
+@_read_once
 def load_tokenizer(path: str) -> Any:
     """Load a tokenizer.json with the package `tokenizers`; None without a path."""
     if not path:
@@ -27,6 +49,7 @@ def load_tokenizer(path: str) -> Any:
     return tokenizer
 
 
+@_read_once
 def load_with_settings(path: str) -> Any:
     """Load a tokenizer.json with transformers, and with the end of text and the chat template that lie beside it."""
     transformers = import_optional("transformers", "data.tokenizer", path)

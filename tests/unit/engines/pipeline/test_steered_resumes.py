@@ -1,6 +1,7 @@
 """Jobs that are resumed with other settings train each sample once, name each change, and have the bits of a plan."""
 
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -124,6 +125,71 @@ def test_what_would_repeat_samples_is_refused_before_a_step():
         with pytest.raises(ConfigError, match=told):
             run(str(number), "first", **sections)
         assert not [*Path(str(number)).glob("step-*")]
+
+
+def test_a_resume_takes_copied_shards_and_new_data_and_names_a_rewritten_shard(monkeypatch):
+    Path("shared").mkdir()
+    for number in range(100):  # more than the identity of a source covers
+        np.save(f"shared/{number:02}.npy", np.arange(number, number + 9, dtype=np.uint16))
+    shards = [{"path": "local", "weight": 1}]
+    shutil.copytree("shared", "local")
+    run("first", data={"blend": shards})
+    shutil.rmtree("local")
+    shutil.copytree("shared", "local", copy_function=shutil.copy)
+    shutil.copy("math.npy", "new.npy")
+    switches = [{"step": 4, "source": "tokens", "blend": shards + blend(new=1)}]
+    run("second", "first", data={"blend": shards, "switches": switches}, training={"steps": 4})
+    run("rest", "second", data={"blend": blend(new=1), "switches": [switches[0] | {"step": 6}]}, training={"steps": 5})
+    np.save("local/02.npy", np.arange(9, dtype=np.uint16))
+    for origin in ("first", "rest"):
+        with pytest.raises(ConfigError, match=r"files have changed since \(local/02.npy has other contents\)"):
+            run("third", origin, data={"blend": shards + blend(code=1)}, training={"steps": 6})
+    monkeypatch.setenv("ELASWAVE_MAY_DIFFER", "contents")
+    assert of_steps(run("third", "first", data={"blend": shards}, training={"steps": 3}), "step") == [(3,)]
+
+
+def test_a_resume_names_a_text_that_has_changed():
+    data = {"source": "text", "path": "a.txt", "blend": []}
+    Path("a.txt").write_text("Rome " * 100)
+    run("first", data=data)
+    Path("a.txt").write_text("Oslo " * 100)
+    with pytest.raises(ConfigError, match=r"a\.txt has other contents.*ELASWAVE_MAY_DIFFER=contents"):
+        run("second", "first", data=data, training={"steps": 3})
+
+
+def test_the_data_of_a_switch_may_be_made_while_the_job_runs_or_before_it_is_resumed(monkeypatch):
+    switches = [{"step": 3, "source": "tokens", "blend": blend(web=1, math=1)}]
+    sections = {"data": {"switches": switches, "held_out": 2}, "training": {"steps": 4}}
+    expected = of_steps(run("planned", **sections), "step", "digest")
+    Path("math.npy").rename("maths.npy")
+    for resume in ("", "auto"):
+        with pytest.raises(ConfigError, match=r"blend\.1\.path = 'math\.npy': has no files, and its switch is due"):
+            run("saved", resume, **sections)
+        assert Path("saved/step-00000002").is_dir()
+    append = Memory.emit
+
+    def make_data(sink: Memory, event: dict) -> None:
+        append(sink, event)
+        if (event["kind"], event.get("step")) == (Kind.STEP_COMMITTED, 2):
+            Path("maths.npy").rename("math.npy")
+
+    with monkeypatch.context() as patches:
+        patches.setattr(Memory, "emit", make_data)
+        events = run("running", **sections)
+    assert of_steps(events, "step", "digest") == expected
+    assert any("has no files yet; did you mean maths?" in event.get("message", "") for event in events)
+    assert of_steps(run("saved", "auto", **sections), "step", "digest") == expected[2:]
+
+
+def test_a_resume_with_other_weights_for_many_sources_tells_them_briefly():
+    for number in range(60):
+        np.save(f"{number}.npy", np.arange(number, number + 9, dtype=np.uint16))
+    weights = dict.fromkeys(map(str, range(60)), 1)
+    run("first", data={"blend": blend(**weights)})
+    events = run("second", "first", data={"blend": blend(**weights | {"7": 2, "9": 2})}, training={"steps": 3})
+    messages = [event.get("message", "") for event in events]
+    assert max(map(len, messages)) < 400
+    assert any("has 60 entries, was 60, and 2 differ, such as data.blend.7 = {'weight': 2.0" in x for x in messages)
 
 
 def trained_by_script(name: str, batch: int, steps: int, *settings: str, size: int = 32, lr: float = 1.0) -> list[int]:

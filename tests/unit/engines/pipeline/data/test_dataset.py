@@ -9,6 +9,7 @@ import torch
 from elaswave.config import Config
 from elaswave.engines.pipeline.data import contents, sources, text_files, tokens
 from elaswave.engines.pipeline.data.dataset import TokenDataset, build_dataset
+from elaswave.engines.pipeline.data.known_files import FileArray
 from elaswave.errors import ConfigError
 
 
@@ -105,22 +106,22 @@ def test_a_compressed_text_is_read_once_and_an_archive_is_refused(tmp_path):
         build_dataset(config("text", tmp_path / "c.docx"))
 
 
-def test_a_large_text_is_mapped_with_the_same_bytes(tmp_path, monkeypatch):
+def test_a_large_text_is_read_from_the_cache_with_the_same_bytes(tmp_path, monkeypatch):
     """Whatever its encoding and line ends; without room for the cache each process holds it."""
     texts = {"a": "é\r\nb\rc\n".encode(), "b": b"", "c": "日本\r\n".encode("utf-8-sig"), "d": "ende".encode("utf-16")}
     (tmp_path / "texts").mkdir()
     for name, text in texts.items():
         (tmp_path / "texts" / name).write_bytes(text)
     monkeypatch.setattr(text_files, "READ_SIZE", 2)
-    for limit, cache, is_mapped in ((99, "cache", False), (9, "cache", True), (9, "texts/a", False)):
+    for limit, cache, is_cached in ((99, "cache", False), (9, "cache", True), (9, "texts/a", False)):
         monkeypatch.setattr(tokens, "HELD_BYTES_MAX", limit)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / cache))
         found, _ = tokens.open_tokens("text", tmp_path / "texts", config().data)
-        assert bytes(found).decode() == "é\nb\nc\n\n\n日本\n\nende"
-        assert isinstance(found, np.memmap) == is_mapped
+        assert bytes(found[:]).decode() == "é\nb\nc\n\n\n日本\n\nende"
+        assert isinstance(found, FileArray) == is_cached
 
 
-def test_tokens_are_mapped(tmp_path):
+def test_tokens_are_read(tmp_path):
     path = write_tokens(tmp_path / "t.bin", np.arange(40) + 900)
     assert build_dataset(config("tokens", path, vocabulary=1000)).sample(0).tolist() == list(range(900, 909))
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from support.models.corpora import config_of, opened, stream_of, write_datatrove, write_llm_c, write_megatron
 
-from elaswave.engines.pipeline.data import token_files
+from elaswave.engines.pipeline.data import known_files, token_files
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.errors import ConfigError
 
@@ -120,7 +120,7 @@ def test_a_start_opens_few_of_many_shards_and_a_training_keeps_few_open(tmp_path
     dataset.identity()
     assert len(inspected) == token_files.PROBED_SHARDS
     assert stream_of(dataset) == np.concatenate([NARROW[:8] + number for number in range(1000)])[:-3].tolist()
-    assert len(os.listdir("/proc/self/fd")) <= descriptors + token_files.MAPPED_FILES_MAX
+    assert len(os.listdir("/proc/self/fd")) <= descriptors + known_files.OPEN_FILES_MAX
 
 
 def test_a_shard_that_the_start_has_not_opened_is_checked_when_it_is_read(tmp_path):

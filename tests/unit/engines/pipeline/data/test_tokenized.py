@@ -126,7 +126,7 @@ def test_among_texts_a_table_of_texts_has_rows_and_another_is_a_text(tmp_path):
     for name, text in texts.items():
         (tmp_path / "tree" / name).write_text(text)
     data = config("text", tmp_path / "tree")
-    assert bytes(open_tokens("text", tmp_path / "tree", data.data)[0]) == b'first\nb\nc\n{"name": "d"}\n'
+    assert bytes(open_tokens("text", tmp_path / "tree", data.data)[0][:]) == b'first\nb\nc\n{"name": "d"}\n'
     (tmp_path / "tree/b.jsonl").write_text('{"input_ids": [1, 2]}')
     with pytest.raises(ConfigError, match=r"b.jsonl, row 1 holds token ids, but other files hold texts"):
         build_dataset(data)

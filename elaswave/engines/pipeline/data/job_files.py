@@ -1,0 +1,149 @@
+"""The files that a job trains and evaluates. Its first worker lists them in the run folder, and all others read that.
+
+The list ends before the first switch whose data is not there yet. That task is listed when its first step is due.
+"""
+
+import glob
+import hashlib
+import json
+import os
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass
+from itertools import chain
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from elaswave.base.bundled import path_or_bundled
+from elaswave.base.clock import Deadline
+from elaswave.base.file_lock import locked
+from elaswave.base.files import write_file
+from elaswave.base.spelling import did_you_mean
+from elaswave.config import FILE_SOURCES, Config
+from elaswave.config.training import Source, tasks_of
+from elaswave.engines.pipeline.data.course import STILL_MISSING
+from elaswave.engines.pipeline.data.files import TRAIN
+from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
+from elaswave.engines.pipeline.data.sources import check_untrained, file_sources, naming
+from elaswave.errors import ConfigError, DeadlineExceeded
+
+FILES_FOLDER = "files"  # in the run folder
+WHOLE_BYTES = 1 << 30  # the most that a listing reads to know files by all their bytes
+LIST_BYTES_MAX = 1 << 30
+LISTING_S = 600.0  # after which a worker that waits for the list makes its own
+
+
+@dataclass(frozen=True, slots=True)
+class JobFiles:
+    """The files of a config's first `num_tasks` tasks, and of its held-out data; `key_of` gives the keys."""
+
+    num_tasks: int
+    listings: Mapping[str, Listing]
+
+
+def key_of(config: Config, source: Source) -> str:
+    return f"{source.kind} {_split_of(config, source)} {path_or_bundled(source.path)}"
+
+
+def _split_of(config: Config, source: Source) -> str:
+    return config.data.held_out_split if source.is_held_out else TRAIN
+
+
+def with_tasks(config: Config, count: int) -> Config:
+    """Return a config that has only its first tasks."""
+    data = config.data.model_copy(update={"switches": config.data.switches[: count - 1]})
+    return config.model_copy(update={"data": data})
+
+
+def missing_sources(config: Config) -> dict[Source, int]:
+    """Return the sources of switches whose paths lead to nothing yet, each with the number of tasks before its own."""
+    tasks = list(tasks_of(config.data).values())
+    later = {source: number for number, task in enumerate(tasks) if number for source in task}
+    missing = set(filter(_is_missing, {source.path for source in later if source.kind in FILE_SOURCES}))
+    return {source: number for source, number in later.items() if source.path in missing}
+
+
+def _is_missing(name: str) -> bool:
+    """Return whether a path names no file, no prefix of Megatron's files, and no folder with anything in it."""
+    path = path_or_bundled(name)
+    for match in chain([path, Path(f"{path}.bin")], map(Path, glob.iglob(str(path), recursive=True))):
+        if match.exists() and not (match.is_dir() and os.access(match, os.R_OK) and not any(match.iterdir())):
+            return False
+    return True
+
+
+def num_present(config: Config) -> int:
+    """Return the number of tasks before the first one that lacks data."""
+    return min(missing_sources(config).values(), default=1 + len(config.data.switches))
+
+
+def missing_lines(config: Config) -> list[str]:
+    """Return a warning for the first few paths of switches that lead to nothing, each with a guess at a typo."""
+    sources = {source.path: source for source in reversed(missing_sources(config))}
+    lines = []
+    for source in list(reversed(sources.values()))[:SOURCES_SHOWN]:
+        path = Path(source.path)
+        guess = did_you_mean(path.stem, (other.stem for other in path.parent.glob("*")))
+        remedy = "unless they are there when the switch is due, the job saves and ends"
+        lines.append(f"{source.key} = {source.path!r}: has no files yet; {guess}{remedy}")
+    return lines
+
+
+def job_files(config: Config, run_folder: Path | None, earlier: JobFiles | None = None) -> JobFiles:
+    """Return the files that the job begins with; or, after the `earlier` ones, those that the next task adds."""
+    if run_folder is None or not file_sources(config):
+        return _list(config, earlier)
+    path = list_path(config, run_folder, earlier)
+    if files := _stored(path):
+        return files
+    with ExitStack() as stack:
+        with suppress(OSError, DeadlineExceeded):  # a job that can't share its list still trains
+            path.parent.mkdir(exist_ok=True)
+            stack.enter_context(locked(path.with_suffix(".lock"), Deadline(LISTING_S), ""))
+        if not path.exists():
+            files = _list(config, earlier)
+            with suppress(OSError):
+                write_file(path, json.dumps(asdict(files)), overwrites=False)
+    return _stored(path) or files or _list(config, earlier)
+
+
+def list_path(config: Config, run_folder: Path, earlier: JobFiles | None) -> Path:
+    """Return where `job_files` keeps a list. Nodes that have the data at other paths keep their own."""
+    paths = hashlib.sha256(ascii([key_of(config, source) for source in file_sources(config)]).encode())
+    return run_folder / FILES_FOLDER / f"{paths.hexdigest()[:16]}-{earlier.num_tasks if earlier else 0}.json"
+
+
+def _stored(path: Path) -> JobFiles | None:
+    with suppress(OSError, ValueError, RecursionError):
+        if path.stat().st_size <= LIST_BYTES_MAX:
+            return TypeAdapter(JobFiles).validate_python(json.loads(path.read_bytes()))
+    return None
+
+
+def _list(config: Config, earlier: JobFiles | None) -> JobFiles:
+    """List the files as they are now."""
+    config = with_tasks(config, earlier.num_tasks + 1 if earlier else num_present(config))
+    for source in missing_sources(config):
+        if earlier and key_of(config, source) not in earlier.listings:
+            raise ConfigError(source.key, source.path, STILL_MISSING)
+    return list_files(config, earlier.listings if earlier else {})
+
+
+def list_files(config: Config, listed: Mapping[str, Listing]) -> JobFiles:
+    """List the files of all sources of a config, but for those that are `listed`."""
+    check_untrained(config)
+    new = dict[str, Source]()
+    for source in file_sources(config):
+        if (key := key_of(config, source)) not in listed:
+            new.setdefault(key, source)
+
+    def list_one(source: Source) -> Listing:
+        with naming(source):
+            path = path_or_bundled(source.path)
+            return listing_of(source.kind, path, _split_of(config, source), WHOLE_BYTES // len(new))
+
+    with ThreadPoolExecutor(READING_THREADS) as threads:
+        listings = dict(zip(new, threads.map(list_one, new.values()), strict=True))
+    return JobFiles(1 + len(config.data.switches), {**listed, **listings})
