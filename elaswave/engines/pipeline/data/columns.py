@@ -45,10 +45,12 @@ class Layout(NamedTuple):
     Attributes:
         column: the name of the one that is trained.
         further: the names of the others, by their meaning.
+        expects_lists: whether the names say that there are lists, which a table may have saved as texts.
     """
 
     column: str
     further: Mapping[str, str]
+    expects_lists: bool
 
     @property
     def has_prompt(self) -> bool:
@@ -76,7 +78,8 @@ def layout_of(names: tuple[str, ...], wanted: str, *, is_marked: bool) -> Layout
     for name, own in candidates:
         if name in known:
             meanings = (*own, *FURTHER_COLUMNS, *WEIGHING_COLUMNS * (name != DEFAULT_COLUMNS[0]))
-            return Layout(known[name], {x: known[x] for x in meanings if known.get(x, known[name]) != known[name]})
+            further = {x: known[x] for x in meanings if known.get(x, known[name]) != known[name]}
+            return Layout(known[name], further, name in DEFAULT_COLUMNS[1:] or "history" in further)
     return None
 
 

@@ -1,6 +1,7 @@
 """Reads the chat of a row in any usual spelling, such as ShareGPT's or OpenAI's, into that of chat templates."""
 
 import json
+import unicodedata
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -57,7 +58,8 @@ def _message(row: Row, number: int, given: object) -> dict[str, Any]:
     message = {KEYS.get(normalized_name(key), key): x for key, x in given.items()} if isinstance(given, dict) else {}
     if not isinstance(role := message.get("role"), str):
         raise row.refuse(f"has no role in message {number}; give each message a role and a content")
-    if normalized_name(role) == CALL:
+    plain_role = unicodedata.normalize("NFKC", role).casefold().strip(" \t\n.:")
+    if plain_role == CALL:
         message[CALL] = message.pop("content", "")
     if call := message.pop(CALL, None):
         try:
@@ -71,7 +73,7 @@ def _message(row: Row, number: int, given: object) -> dict[str, Any]:
         content = "".join(str(part["text"]) for part in content)
     if not isinstance(content, str):
         raise row.refuse(f"has no text as the content of message {number}")
-    return message | {"role": ROLES.get(normalized_name(role), role), "content": content}
+    return message | {"role": ROLES.get(plain_role, role), "content": content}
 
 
 def _is_skipped(row: Row, number: int, message: Mapping[str, Any]) -> bool:

@@ -49,16 +49,17 @@ def has_rows(file: Path, data: Data) -> bool:
 
 def rows_of(file: Path, data: Data) -> Iterator[Row]:
     """Yield the rows of a file, without those that are an empty list and have no prompt."""
-    are_lists_saved = None  # as texts. The first row tells, as a corpus of texts may quote a chat.
+    are_chats_saved = None  # as texts. The first row tells, as a corpus of texts may quote a chat.
     for number, given in enumerate(_columns_by_row(file, data), 1):
         layout = layout_of(tuple(given), data.column, is_marked=bool(marking_columns(given)))
         if layout is None:
             raise _no_such_column(data, f"in {file}, row {number}", list(given), "correct or remove the row")
         columns = {meaning: given[name] for meaning, name in layout.further.items()}
         row = Row(file, number, layout.column, given[layout.column], columns, layout.has_prompt)
-        if are_lists_saved is None:
-            are_lists_saved = _has_saved_list(row)
-        row = _with_lists(row) if are_lists_saved or (INSTRUCTION in columns and "history" in columns) else row
+        if are_chats_saved is None:
+            are_chats_saved = all(SAVED_CHAT.match(str(text)) for text in [row.value, *[row.prompt] * row.has_prompt])
+        if isinstance(row.value, str) and (are_chats_saved or layout.expects_lists):
+            row = _with_lists(row)
         if row.value != [] or row.prompt:
             yield row.as_instructed() if INSTRUCTION in columns else row
 
@@ -66,15 +67,6 @@ def rows_of(file: Path, data: Data) -> Iterator[Row]:
 def _no_such_column(data: Data, where: str, names: Sequence[str], remedy: str) -> ConfigError:
     why = f"{where} has no such column; " + f"use one of {', '.join(names)}; or " * bool(names) + remedy
     return ConfigError("data.column", data.column, why)
-
-
-def _has_saved_list(row: Row) -> bool:
-    """Return whether a row has its chat or its token ids as a text, as all cells of a CSV file are."""
-    if not isinstance(row.value, str):
-        return False
-    if normalized_name(row.column) in DEFAULT_COLUMNS[1:]:
-        return row.value.lstrip().startswith("[")
-    return all(SAVED_CHAT.match(str(text)) for text in [row.value, *[row.prompt] * row.has_prompt])
 
 
 def _with_lists(row: Row) -> Row:

@@ -105,7 +105,7 @@ def spelled(roles, role_key="from", content_key="value"):
 
 SPELLINGS = {
     "ShareGPT": {"conversations": spelled("system human gpt human gpt")},
-    "letter case": {"Messages": spelled("System User GPT HUMAN Assistant", "Role", "Content")},
+    "letter case": {"Messages": spelled("System User GPT. HUMAN: Assistant", "Role", "Content")},
     "a developer": {"messages": spelled("developer user model user bot", "role", "content")},
     "a system prompt in a column": {"system": "Be brief.", "messages": CHAT[1:]},
     "and in the chat": {"system": "Be brief.", "messages": CHAT, "label": True, "weight": 1.0},
@@ -138,6 +138,12 @@ def test_a_chat_that_is_saved_as_a_text_is_a_chat_in_a_column_of_any_name(tmp_pa
     with (tmp_path / "a.csv").open("w") as table:
         csv.writer(table).writerows([["dialog"], [json.dumps(CHAT)]])
     assert chats_in(tmp_path, tmp_path / "a.csv", column="dialog")[1] == f"Köln{END}\nNo.{END}\n"
+
+
+def test_a_first_row_that_is_no_chat_does_not_make_texts_of_the_others(tmp_path):
+    file = write_rows(tmp_path / "a.jsonl", [{"messages": "none"}, {"messages": json.dumps(CHAT)}])
+    with pytest.raises(ConfigError, match="row 2 holds a chat, but the first row a text"):
+        chats_in(tmp_path, file)
 
 
 def test_an_instruction_is_followed_by_its_input(tmp_path):
