@@ -115,6 +115,11 @@ def _a_test_leaves_the_environment_as_it_was() -> Iterator[None]:
     """Workers set variables for their libraries. In this process, those would reach the jobs of later tests."""
     with mock.patch.dict(os.environ):
         yield
+    if redaction := sys.modules.get("elaswave.base.redaction"):  # it remembers the secrets that were there
+        redaction._met.clear()
+        redaction._known.cache_clear()
+    if journal := sys.modules.get("elaswave.script.replay.journal"):
+        journal._named_secrets.clear()
 
 
 @pytest.fixture(autouse=True)

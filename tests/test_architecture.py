@@ -159,6 +159,56 @@ def test_the_time_is_read_in_one_place():
     assert found == [], "take a Clock as an argument, or use elaswave.base.clock.SYSTEM"
 
 
+WRITING_CALLS = re.compile(
+    r".*\.(write_text|write_bytes|chmod|fchmod|tofile|save_pretrained|save_file)|os\.(umask|O_CREAT)"
+    r"|(torch|np|dcp)\.save|shutil\.copy(2|file|tree)?|(json|pickle)\.dump"
+    r"|logging\.FileHandler|tempfile\.(NamedTemporaryFile|mkstemp)"
+)
+OWN_WRITES = {
+    "the writers themselves, and those that give them a file's bytes": """
+        base/files state/checkpoint/{folders,remote,uploads,saved_values} script/loop/main_worker/handover""",
+    "tensors and tokens, or a library's model": """
+        state/checkpoint/{export,tensors,verified_reads} state/mapped_tensors engines/pipeline/export
+        engines/pipeline/data/token_cache integrations/deepspeed/checkpoints integrations/sharding/pretrained""",
+    "what the script or its framework asks to write, as it would be without the job": """
+        state/checkpoint/kept_file script/loop/main_worker/files
+        launch/restarts/{staged_files,worker/resume_watch,worker/saves}
+        launch/write_sandbox/{descriptors,folder} integrations/accelerate/{__init__,checkpoints,sharded}
+        integrations/automodel/checkpoints integrations/lightning/sharded integrations/trainer/{progress,sharded_files}
+        integrations/sharding/{exports,states,zero_engine} integrations/trial/written_files""",
+    "the output and the code of the script, as they are": """
+        cli/watched_job launch/agent/started_script launch/worker/original_modules integrations/doctor/{command,runs}
+        integrations/trial/{observers,site_hook}""",
+    "marks, locks, links, probes, and files of the kernel": """
+        base/{file_lock,gpus,host_memory,tried_sources} cli/machine control/service/witness core/folder_trial
+        engines/pipeline/dvfs/{backends,restorer} faults/{hosts,kinds} integrations/trainer/checkpoint_shards
+        launch/unedited/{marks,start_seed} reports/trackers state/checkpoint/{lease,storage}""",
+}
+"""The modules that may write past `base.files`, by the reason for which they hold no secret or keep it rightly."""
+
+
+def writes_itself(node: ast.AST) -> bool:
+    """Whether a node names a function that writes a file or sets its mode, or opens a file for writing."""
+    if isinstance(node, ast.Attribute):
+        return WRITING_CALLS.fullmatch(f"{getattr(node.value, 'id', '')}.{node.attr}") is not None
+    if isinstance(node, ast.ImportFrom):
+        return any(WRITING_CALLS.fullmatch(f"{node.module}.{alias.name}") for alias in node.names)
+    if not (isinstance(node, ast.Call) and ast.unparse(node.func).endswith("open")):
+        return False
+    given = (getattr(word, "value", None) for word in (*node.args, *(keyword.value for keyword in node.keywords)))
+    return any(isinstance(mode, str) and re.fullmatch(r"[wax][bt]?\+?|r[bt]?\+b?", mode) for mode in given)
+
+
+def test_one_writer_sets_the_modes_of_files_and_removes_secrets():
+    writers = {
+        str(path.relative_to(PACKAGE).with_suffix(""))
+        for path in MODULES
+        if PACKAGE / "lab" not in path.parents and any(map(writes_itself, ast.walk(parse(path))))
+    }
+    listed = {name for names in OWN_WRITES.values() for word in names.split() for name in _expanded(f"`{word}`")}
+    assert writers == listed, "write through elaswave.base.files, and a script's values through saved_values"
+
+
 def test_decisions_reports_and_the_command_start_without_torch():
     pure = [name_of(path).removesuffix(".py").replace("/", ".") for path in MODULES]
     pure = [name for name in pure if name.startswith(PURE_PACKAGES)]

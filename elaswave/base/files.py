@@ -1,5 +1,9 @@
-"""Files that appear whole or not at all, also if their writer is killed, or several processes write at once.
+"""The one writer of a run's files: it sets their modes, and keeps the job's secrets from other users.
 
+Results follow the umask, and have no secrets. Working files, which the job reads back, have their exact content, and
+are private if that may have a secret. Caches are private.
+
+A file appears whole or not at all, also if its writer is killed, or several processes write at once.
 A mounted bucket may have no renames and no links. There a file is copied to its name, which others see when it is
 closed.
 """
@@ -11,10 +15,11 @@ import mmap
 import os
 import shutil
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from pathlib import Path
 
+from elaswave.base import redaction
 from elaswave.base.clock import Deadline
 
 UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EINVAL, errno.EXDEV})
@@ -22,23 +27,69 @@ UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EINVAL,
 CLAIM_TIMEOUT_S = 10.0  # after which a writer that has claimed a name is taken for dead
 POLL_S = 0.02
 RANDOM_BYTES = 6  # in the name of a hidden file, as pids repeat on hosts that share a disk
+BY_UMASK = 0o666
+PRIVATE = 0o600
+PRIVATE_FOLDER = 0o700
+
+
+def write_result(path: Path, text: str | Iterable[str]) -> None:
+    """Write a text for users, or its consecutive parts, without the secrets of this process."""
+    parts = map(redaction.known().hidden, [text] if isinstance(text, str) else text)
+    write_file(path, lambda hidden: _write_parts(hidden, map(_encoded, parts), BY_UMASK))
+
+
+def open_for_appending(path: Path) -> int:
+    """Return the descriptor of a result that grows line by line; `as_result` prepares the lines."""
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, BY_UMASK)
+
+
+def as_result(lines: str) -> bytes:
+    """Return the bytes of lines for users, without anything that is a secret or looks like one."""
+    return _encoded(redaction.known().shown(lines))
+
+
+def follow_umask(path: Path) -> None:
+    """Give a result that a library has made private the mode of a new file in its folder."""
+    sample = _hidden_beside(path)
+    with contextlib.suppress(OSError):  # a mounted bucket has no modes
+        sample.touch(BY_UMASK)  # the umask can't be read without changing it, and a folder's default ACL replaces it
+        mode = sample.stat().st_mode
+        sample.unlink()
+        path.chmod(mode)
+
+
+def make_private_folder(folder: Path) -> None:
+    """Create a folder that only this user may enter, or close an existing one to the others if it is this user's."""
+    folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
+    with contextlib.suppress(OSError):
+        folder.chmod(PRIVATE_FOLDER)
+    os.close(os.open(folder, os.O_RDONLY))  # raises if it is another user's private folder
 
 
 def write_file(
-    path: Path, content: str | Callable[[Path], object], *, is_durable: bool = False, overwrites: bool = True
+    path: Path,
+    content: str | bytes | Callable[[Path], object],
+    *,
+    is_durable: bool = False,
+    overwrites: bool = True,
+    is_private: bool = False,
 ) -> None:
-    """Write a file under a hidden name beside `path`, and give it its name when it is complete.
+    """Write a file's exact content under a hidden name beside `path`, and give it its name when it is complete.
 
     Args:
         path: the file to write; its folder must exist.
-        content: text, or a function that creates the file, or a link, at the path that it is given.
+        content: text, bytes, or a function that creates the file, or a link, at the path that it is given.
         is_durable: the content is on the disk before the name is, so that a power failure leaves no torn file.
         overwrites: if false, a file that is there stays; of several writers, the first one wins.
+        is_private: only this user may ever read these bytes or this text; a text with a secret is always private.
     """
-    hidden = path.with_name(f".{path.name}.{os.urandom(RANDOM_BYTES).hex()}")
+    hidden = _hidden_beside(path)
+    if isinstance(content, str):
+        is_private = is_private or redaction.known().hidden(content) != content
+        content = _encoded(content)
     try:
-        if isinstance(content, str):
-            hidden.write_text(content, encoding="utf-8", errors="backslashreplace")  # a file's name may be no UTF-8
+        if isinstance(content, bytes):
+            _write_parts(hidden, [content], PRIVATE if is_private else BY_UMASK)
         else:
             content(hidden)
         if is_durable:
@@ -54,6 +105,19 @@ def write_file(
     finally:
         with contextlib.suppress(OSError):
             hidden.unlink()
+
+
+def _hidden_beside(path: Path) -> Path:
+    return path.with_name(f".{path.name}.{os.urandom(RANDOM_BYTES).hex()}")
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode(errors="backslashreplace")  # a file's name may be no UTF-8
+
+
+def _write_parts(path: Path, parts: Iterable[bytes], mode: int) -> None:
+    with open(path, "wb", opener=partial(os.open, mode=mode)) as file:
+        file.writelines(parts)
 
 
 @contextlib.contextmanager

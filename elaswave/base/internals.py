@@ -18,6 +18,7 @@ PYTHON_INTERNALS = Patch(
     name="python-internals",
     reads=(
         "sys:_getframe",
+        "os:environ._data",
         "random:_inst",
         "runpy:_run_module_as_main",
         "threading:_shutdown",
@@ -26,8 +27,8 @@ PYTHON_INTERNALS = Patch(
         "argparse:ArgumentParser.{_actions, _option_string_actions, _get_option_tuples}",
     ),
     reason=(
-        "Forked workers start and end as Python's own processes do, the command line suggests options, and a loop is "
-        "followed through its iterators."
+        "Forked workers start and end as Python's own processes do, the command line suggests options, a loop is "
+        "followed through its iterators, and new secrets are noticed."
     ),
     tested="python",
     switch="None.",

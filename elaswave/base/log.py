@@ -12,6 +12,8 @@ from collections.abc import Hashable
 from functools import cache
 from typing import TextIO
 
+from elaswave.base import redaction
+
 log = logging.getLogger("elaswave")
 """The package's logger. In the write sandbox its messages are hidden with the script's output: the other workers have
 printed the same."""
@@ -22,7 +24,7 @@ agent_log = log.getChild("launch")
 
 
 class TerminalHandler(logging.Handler):
-    """Writes to whatever `sys.stderr` is at the moment, and never raises."""
+    """Writes to whatever `sys.stderr` is at the moment, without secrets, and never raises."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +33,7 @@ class TerminalHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record to stderr. Those of `worker_log` are shown even while the write sandbox hides output."""
-        line = self.format(record) + "\n"
+        line = redaction.known().shown(self.format(record)) + "\n"
         with contextlib.suppress(Exception):  # stderr is closed or None, or a bar can't be redrawn
             if self.real_stderr is not None and record.name == worker_log.name:
                 os.write(self.real_stderr, line.encode(errors="replace"))

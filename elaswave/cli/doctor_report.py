@@ -10,13 +10,15 @@ from typing import Any
 
 from torch.utils._pytree import tree_map_only
 
-from elaswave.base.redaction import CREDENTIALS, SECRET_LENGTH_MIN, secret_variables, split_secrets
+from elaswave.base.files import write_result
+from elaswave.base.redaction import CREDENTIALS, secrets_of
 from elaswave.base.releases import all_tested, installed
 from elaswave.base.version import VERSION
 from elaswave.cli.watched_job import JobRun
 
 REPORT_FILE = "report.json"
 ERROR_LINES = 60  # of a run that has failed
+SECRET_LENGTH_MIN = 6  # no program reads this report, so it also loses values that may be common
 ERROR_START = re.compile(r"Traceback \(most|Native stack of|Fatal Python error")
 
 
@@ -28,7 +30,7 @@ def write_report(
     releases = {"elaswave": VERSION, **{package: installed(package) for package in packages}}
     cleaned = partial(without_secrets, words=words, environment=environment)
     report = tree_map_only(str, cleaned, {**entries, "releases": releases})
-    path.write_text(json.dumps(report, indent=1) + "\n")
+    write_result(path, json.dumps(report, indent=1) + "\n")
     return report
 
 
@@ -47,8 +49,7 @@ def lines_to_report(run: JobRun) -> list[str]:
 
 def without_secrets(text: str, words: Sequence[str], environment: Mapping[str, str]) -> str:
     """Mask the values of secret arguments and variables, credentials, and the user's home folder in a text."""
-    values = [*(word.secret for word in split_secrets(words, environment)), *secret_variables(environment)]
-    for value in sorted(values, key=len, reverse=True):
+    for value in sorted(secrets_of(words, environment).values(), key=len, reverse=True):
         if len(value) >= SECRET_LENGTH_MIN:
             text = text.replace(value, "SECRET")
     text = CREDENTIALS.sub("SECRET", text)

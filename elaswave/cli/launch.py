@@ -11,7 +11,9 @@ from pathlib import Path
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
+from elaswave.base.files import write_file
 from elaswave.base.formatting import counted
+from elaswave.base.redaction import learn_settings
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, workers_per_agent
 from elaswave.cli.arguments import Parser, int_at_least
@@ -85,6 +87,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     if arguments.deepspeed is not None:
         overrides = [*overrides_of(arguments.deepspeed, arguments.workers, arguments.config, overrides), *overrides]
     config = load_job(arguments.config, overrides)
+    learn_settings(config.model_dump(exclude_unset=True))
     has_explicit_folder = "folder" in config.run.model_fields_set
     parent = Path(
         config.run.folder if has_explicit_folder else os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS
@@ -149,7 +152,7 @@ def _check_files(arguments: argparse.Namespace, options: Sequence[str]) -> None:
 
 def _copy_into_run(file: str, copy: Path) -> str:
     """Copy a user's file into the run folder: replacements need the original text, even if the user edits the file."""
-    copy.write_text(read_text(path_or_bundled(file)), encoding="utf-8")
+    write_file(copy, read_text(path_or_bundled(file)))
     return str(copy)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from elaswave.base.plugins import import_named
+from elaswave.base.redaction import learn_settings
 from elaswave.config import Config
 from elaswave.core import interim
 from elaswave.errors import ConfigError
@@ -75,6 +76,7 @@ def open_recorder(
 ) -> Recorder:
     """Return a recorder that sends events to the run folder, and to the configured loggers and callbacks."""
     extras.check_packages(config)
+    learn_settings(config.model_dump(exclude_unset=True))
     all_loggers = [*loggers, *(import_named("run.loggers", name, ()) for name in config.run.loggers)]
     all_callbacks = [*callbacks, *(import_named("run.callbacks", name, ())() for name in config.run.callbacks)]
     trackers: list[Sink] = [*map(SafeSink, map(LoggerSink, all_loggers))]

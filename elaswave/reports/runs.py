@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.base import processes
 from elaswave.base.clock import SYSTEM
-from elaswave.base.files import write_file
+from elaswave.base.files import write_result
 from elaswave.run.event_files import Follower
 from elaswave.run.run_folder import read_config
 lazy from elaswave.reports.chrome_trace import trace
@@ -79,12 +79,7 @@ def write_report(run_folder: str | Path, reference: str | Path | None = None) ->
     history = read_long_history(folder) if reference is None else read_history(folder)  # a comparison needs all steps
     compared = None if reference is None else read_history(reference)
     report = build_report(history, compared, over=is_over(history.run))
-
-    def write_json(path: Path) -> None:
-        with path.open("w", encoding="utf-8") as file:
-            file.writelines(json_parts(report, indent=1))
-
-    write_file(folder / "report.json", write_json)
-    write_file(folder / "trace.json", json.dumps(trace(history)) + "\n")
-    write_file(folder / "report.html", page(report))
+    write_result(folder / "report.json", json_parts(report, indent=1))
+    write_result(folder / "trace.json", json.dumps(trace(history)) + "\n")
+    write_result(folder / "report.html", page(report))
     return report

@@ -20,6 +20,7 @@ from typing import Any
 from pydantic_core import from_json
 
 from elaswave.base.background_writes import background
+from elaswave.base.files import as_result, open_for_appending
 from elaswave.base.formatting import bounded_integer, for_json
 from elaswave.base.log import log
 from elaswave.run.event_reading import RawEvent, time_of
@@ -28,7 +29,6 @@ from elaswave.run.run_folder import EVENTS_FOLDER
 
 WAITING_MAX = 20_000  # limit of events that wait in memory; the oldest are dropped first
 
-_OPEN_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
 _encoder = json.JSONEncoder(separators=(",", ":"), default=str, allow_nan=False)
 
 
@@ -64,7 +64,7 @@ class JsonlSink:
         self._has_final_name = False
         self._is_closed = False
         self._has_warned = False
-        self._waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
+        self._waiting: deque[str] = deque(maxlen=WAITING_MAX)
         self._unwritten = b""  # bytes that were taken from `_waiting`, but are not yet in the file
         self.path: Path | None = None
 
@@ -87,7 +87,7 @@ class JsonlSink:
         The caller waits briefly for the write, except for spans; for an injected fault it waits longer.
         """
         try:
-            line = _encode(event).encode() + b"\n"
+            line = _encode(event) + "\n"
         except Exception as error:  # an error in telemetry must not end the training
             self._warn_once(error)
             return
@@ -123,7 +123,7 @@ class JsonlSink:
                     self._open_or_rename(self._folder, self._rank)
                 assert self._fd is not None
                 if not self._unwritten:
-                    self._unwritten = b"".join([self._waiting.popleft() for _ in range(len(self._waiting))])
+                    self._unwritten = as_result("".join([self._waiting.popleft() for _ in range(len(self._waiting))]))
                 self._unwritten = self._unwritten[os.write(self._fd, self._unwritten) :]
         except OSError as error:
             self._warn_once(error)
@@ -137,7 +137,7 @@ class JsonlSink:
             path = path.with_name(f"{path.name}{self._worker_id}.jsonl")
         if self._fd is None:
             folder.mkdir(parents=True, exist_ok=True)
-            self._fd = os.open(path, _OPEN_FLAGS, 0o644)
+            self._fd = open_for_appending(path)
         elif self.path is not None and path != self.path:
             self.path.rename(path)
         self.path = path

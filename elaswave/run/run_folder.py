@@ -24,7 +24,7 @@ from typing import Any
 
 from elaswave.base import patient_reads
 from elaswave.base.clock import SYSTEM
-from elaswave.base.files import write_file
+from elaswave.base.files import write_file, write_result
 from elaswave.base.formatting import bounded_integer
 from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, LaunchError
@@ -275,7 +275,7 @@ def describe_trainings(folder: Path) -> str:
 
 
 def write_name(folder: Path, name: str) -> None:
-    write_file(folder / NAME_FILE, lambda path: path.write_bytes(os.fsencode(name)))
+    write_file(folder / NAME_FILE, os.fsencode(name))
 
 
 def _given_name(folder: Path) -> str | None:
@@ -296,7 +296,7 @@ def read_config(folder: Path) -> Mapping[str, Any]:
 
 def write_config(folder: str | Path, config: Mapping[str, Any]) -> None:
     Path(folder).mkdir(parents=True, exist_ok=True)
-    write_file(Path(folder) / CONFIG_FILE, json.dumps(config, indent=1) + "\n")
+    write_result(Path(folder) / CONFIG_FILE, json.dumps(config, indent=1) + "\n")
 
 
 def fix_places(folder: Path | None) -> None:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import safetensors.torch
 import torch
 
+from elaswave.base import redaction
 from elaswave.base.device_copies import copy_to_device
 from elaswave.base.files import write_file
 from elaswave.base.log import Notices
@@ -59,6 +60,16 @@ def encode(result: Any) -> bytes:
     return safetensors.torch.save(entries)
 
 
+def _without_secrets(data: bytes) -> bytes:
+    """Return an encoded result for a checkpoint, with the names of secrets in place of their values."""
+    with suppress(safetensors.SafetensorError, KeyError, ValueError):  # `decode` tells of the damage
+        entries = safetensors.torch.load(data)
+        text = redaction.known().hidden(entries[SKELETON].numpy().tobytes().decode())
+        skeleton = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
+        return safetensors.torch.save(entries | {SKELETON: skeleton})
+    return data
+
+
 def decode(data: bytes, device: torch.device) -> Any:
     """Deserialize what `encode` has returned, or raise ValueError.
 
@@ -66,13 +77,14 @@ def decode(data: bytes, device: torch.device) -> Any:
     """
     try:
         entries = safetensors.torch.load(data)
-        skeleton, were_on_device = json.loads(entries.pop(SKELETON).numpy().tobytes())
+        text = entries.pop(SKELETON).numpy().tobytes().decode()
+        skeleton, were_on_device = json.loads(redaction.known().revealed(text, is_json=True))
         tensors = [entries[str(number)].clone() for number in range(len(entries))]  # aligned, as new tensors are
         pairs = zip(tensors, were_on_device, strict=True)
         return states.unpack(
             skeleton, [copy_to_device(tensor, device) if is_moved else tensor for tensor, is_moved in pairs]
         )
-    except torch.OutOfMemoryError:
+    except torch.OutOfMemoryError, ConfigError:
         raise
     except Exception as error:  # each parser has errors of its own
         raise ValueError(f"it is damaged ({type(error).__name__})") from error
@@ -130,6 +142,8 @@ class OnceStore:
             return decode(_read(path), device)
         except FileNotFoundError, NotADirectoryError:
             return MISSING
+        except ConfigError:  # the file is intact, and names a secret that this run lacks
+            raise
         except (OSError, ValueError) as error:
             self._warn(f"the kept result {path} is computed again, as {error}")
             with suppress(OSError):
@@ -147,7 +161,7 @@ class OnceStore:
             with suppress(FileExistsError):
                 path.parent.mkdir(parents=True)
                 self._remove_spans(step)
-            write_file(path, lambda hidden: hidden.write_bytes(data), overwrites=False)
+            write_file(path, data, overwrites=False, is_private=True)
         except OSError as error:
             self._warn(f"{path} can't be kept ({error.strerror}); a worker that takes over its batch gets a new result")
             return False
@@ -175,7 +189,7 @@ class OnceStore:
                     results[path.name] = _read(path)
         for name, data in results.items():
             target.mkdir(parents=True, exist_ok=True)
-            write_file(target / name, lambda hidden, data=data: hidden.write_bytes(data))
+            write_file(target / name, _without_secrets(data))
 
     def clear(self) -> None:
         """Delete all kept results at the end of the training."""

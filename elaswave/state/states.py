@@ -263,6 +263,20 @@ def map_items(value: Any, function: Callable[[Any], Any]) -> Any:
     return mapped
 
 
+def map_texts(value: Any, function: Callable[[str], str]) -> Any:
+    """Return a `storable` value with a function applied to all its strings, also to keys."""
+    if type(value) is str:
+        return function(value)
+    if type(value) in (list, tuple):
+        return type(value)(map_texts(item, function) for item in value)
+    if not isinstance(value, dict):
+        return value
+    mapped = copy.copy(value)  # with the attributes of an OrderedDict
+    mapped.clear()
+    mapped.update((map_texts(key, function), map_texts(item, function)) for key, item in value.items())
+    return mapped
+
+
 def pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
     """Encode a value as JSON; its tensors are appended to a list."""
     return _pack(storable(value), tensors)

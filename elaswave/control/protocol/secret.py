@@ -120,15 +120,10 @@ def _provide_user_file() -> Path:
     Of several concurrent processes, one wins.
     """
     path = _user_file()
-
-    def write_secret(hidden: Path) -> None:
-        hidden.touch(mode=0o600, exist_ok=False)  # others can't read it at any time
-        hidden.write_text(secrets.token_hex(32) + "\n")
-
     try:
         if not os.path.exists(path):
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            write_file(path, write_secret, is_durable=True, overwrites=False)
+            write_file(path, secrets.token_hex(32) + "\n", is_durable=True, overwrites=False, is_private=True)
         path.open("rb").close()
     except OSError as error:
         raise _NoUserFile(f"{path}: {error.strerror}") from error

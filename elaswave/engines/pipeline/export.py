@@ -9,6 +9,7 @@ import torch
 lazy from transformers.initialization import no_init_weights
 
 from elaswave.base.bundled import path_or_bundled
+from elaswave.base.files import follow_umask, write_file
 from elaswave.base.log import log
 from elaswave.config import Model, settings_in
 from elaswave.engines.pipeline.data.chats import end_of_turn_ids
@@ -68,7 +69,11 @@ def export_pretrained(folder: Path, target: Path) -> Manifest:
         if not manifest.model:
             _agree_on_end_of_text(model, tokenizer)
         _stop_at_end_of_turn(model, tokenizer)
+    earlier = {file: file.stat().st_ino for file in target.glob("*.safetensors")}
     saved.save_pretrained(target)
+    for weights in target.glob("*.safetensors"):
+        if weights.stat().st_ino != earlier.get(weights):  # safetensors has renamed a private file to it
+            follow_umask(weights)
     if saved is not model and _stops_of(model) != original_stops:
         model.generation_config.save_pretrained(target)
         remedy = f"give generate the generation_config=GenerationConfig.from_pretrained({str(target)!r})"
@@ -108,7 +113,7 @@ def _with_towers(model: Any, named: Model, target: Path) -> Any:
     for config in (whole.config, whole.config.get_text_config()):
         config.tie_word_embeddings = model.config.tie_word_embeddings
     for name in hub.fetch_exported_files(named, hub.PROCESSOR_FILES):
-        (target / name).write_bytes((hub.folder_of(named) / name).read_bytes())
+        write_file(target / name, (hub.folder_of(named) / name).read_bytes())
     return whole
 
 

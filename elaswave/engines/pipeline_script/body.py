@@ -35,8 +35,10 @@ from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.event_reading import as_number
 from elaswave.run.events import Kind, as_fields
 from elaswave.script.variables.losses import ALL, LACKED, Loss, Suspects, refuse
+from elaswave.script.variables.main_values import for_checkpoint
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import states
+from elaswave.state.checkpoint import saved_values
 
 Logged = list[tuple[int, dict[str, float]]]  # steps, each with numbers that a script has logged for it
 VARIABLES_FILE = "variables.pt"  # in a checkpoint
@@ -373,9 +375,9 @@ class ScriptBody(ScriptEnd):
             of_main = self._earlier_of_main
             if is_settled or not has_met:
                 of_main = _main_values_for(self._variables.of_main.state(), self._progress)
-            state = {"snapshots": snapshots, "loss": self._member.loss, "of_main": of_main}
-            return {VARIABLES_FILE: partial(torch.save, states.storable(state))}
-        return {VARIABLES_FILE: partial(torch.save, None)}
+            state = {"snapshots": snapshots, "loss": self._member.loss, "of_main": for_checkpoint(of_main)}
+            return {VARIABLES_FILE: saved_values.saver(state)}
+        return {VARIABLES_FILE: saved_values.saver(None)}
 
     def _begin_without_survivors(self) -> None:
         """Begin with the variables of the checkpoint that the job resumes from, if it has any. Collective."""
@@ -400,7 +402,7 @@ class ScriptBody(ScriptEnd):
         with omissions.tolerated(NOT_READ):
             if checkpoints.origin_step == self._member.step and (origin := checkpoints.origin) is not None:
                 with suppress(FileNotFoundError), (origin / VARIABLES_FILE).open("rb") as file:
-                    return states.from_storable(torch.load(file, weights_only=True))
+                    return saved_values.restored(torch.load(file, weights_only=True))
             return {}
         return None
 

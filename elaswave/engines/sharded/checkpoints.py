@@ -28,8 +28,7 @@ from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import ConfigError
 from elaswave.script.loop.checkpoints import saver
 from elaswave.script.loop.checkpoints.state import script_state_of
-from elaswave.state import states
-from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint import folders, kept_file, saved_values
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import Manifest
 from elaswave.state.checkpoint.tensors import CheckpointPart, PieceTable, Span, pieces, read_into, read_table, write
@@ -92,7 +91,7 @@ def checkpoint_part(
         spans=_byte_spans(shard_layout.unit_sizes),
         ranges=shard_layout.ranges(index),
         manifest=replace(manifest, num_parts=shard_layout.num_shards),
-        files={folders.KEPT_FILE: partial(torch.save, states.storable(common_state))},
+        files={folders.KEPT_FILE: saved_values.saver(common_state)},
     )
 
 

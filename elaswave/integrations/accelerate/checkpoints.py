@@ -16,7 +16,7 @@ from typing import Any
 
 from accelerate.utils import RNG_STATE_NAME, ProjectConfiguration
 
-from elaswave.base.files import move_file
+from elaswave.base.files import move_file, write_file
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface import updates
 from elaswave.run.run_folder import current_run_folder
@@ -104,7 +104,7 @@ def add_files(source: Path, final: Path) -> None:
 
 
 def write_position(folder: Path, state: dict[str, Any]) -> None:
-    (folder / POSITION_FILE).write_text(json.dumps({"format": POSITION_FORMAT, **state}))
+    write_file(folder / POSITION_FILE, json.dumps({"format": POSITION_FORMAT, **state}))
 
 
 def read_position(folder: Path) -> dict[str, Any]:

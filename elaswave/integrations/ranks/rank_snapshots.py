@@ -14,7 +14,6 @@ import time
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -477,7 +476,7 @@ class RankSnapshots:
         paths = {rank: folder / str(rank) for rank in range(ranks.size)}
         folder.mkdir(exist_ok=True)
         for rank in known.keys() & {ranks.own, *ranks.missing}:
-            write_file(paths[rank], partial(Path.write_bytes, data=known[rank]))
+            write_file(paths[rank], known[rank], is_private=True)
         deadline = Deadline(patience_s)
         while not (deadline.passed() or all(map(Path.exists, paths.values()))):
             time.sleep(POLL_S)

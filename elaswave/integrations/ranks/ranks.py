@@ -36,6 +36,7 @@ from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.membership.admission import MemberProgress
+from elaswave.script.variables.capture.records import with_secrets, without_secrets
 from elaswave.script.variables.changes import format_paths, without_paths
 
 SUMS_LACK = (
@@ -363,9 +364,10 @@ class FrameworkRanks(WaitingRanks):
         if (at_safe_point or self.is_waiting or self.sharded.is_script_ahead) and values is not None:
             of_ranks = {*snapshots.stored_paths(), *snapshots.capture().paths}
             values = without_paths(values, of_ranks, but_for=self.large_paths)
+        by_rank = {rank: without_secrets(encoded) for rank, encoded in snapshots.for_checkpoint.items()}
         return {
             "values": values,
-            "ranks": [self.size or self.sharded.size, snapshots.for_checkpoint],
+            "ranks": [self.size or self.sharded.size, by_rank],
             "of_first_rank": [] if snapshots.for_checkpoint else sorted(snapshots.differing),
         }
 
@@ -377,6 +379,7 @@ class FrameworkRanks(WaitingRanks):
             worker_log.warning(ONLY_ONE_RANK.format(paths=format_paths(paths)))
         size, of_ranks = inherited.get("ranks") or (0, {})
         if of_ranks and size in (self.size, self.sharded.size):
+            of_ranks = {rank: with_secrets(encoded) for rank, encoded in of_ranks.items()}
             self.snapshots.for_checkpoint = self._by_view_rank(of_ranks) if size == self.size else of_ranks
             if size == self.size or self.sharded.are_complete:
                 self.snapshots.restore_stored()

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from elaswave.base import outages, patient_reads
 from elaswave.base.background_writes import background
+from elaswave.base.files import write_result
 from elaswave.base.processes import describe_exit
 from elaswave.launch.agent.local_ranks import LocalRanks
 from elaswave.launch.agent.worker_process import WorkerProcess
@@ -120,7 +121,7 @@ class EarlyFailureWatch:
         self._first_failure = None
         path = self._folder / ERROR_FILE
         text = failure.trace or f"{failure.error}\n"
-        background.write(path, lambda: path.write_text(text, encoding="utf-8"), retries=True)
+        background.write(path, partial(write_result, path, text), retries=True)
         return failure, path
 
     def close(self) -> None:

@@ -17,9 +17,9 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from elaswave import errors
-from elaswave.base import outages
+from elaswave.base import outages, redaction
 from elaswave.base.clock import SYSTEM
-from elaswave.base.files import write_file
+from elaswave.base.files import write_result
 from elaswave.launch import bootstrap, mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.worker import hidden_output
@@ -101,7 +101,7 @@ def _reporting_hook(
                 previous_hook(kind, error, trace)
             return
         if status and not send(error):
-            stream.write(f"elaswave: error: {error}\n")
+            stream.write(redaction.known().shown(f"elaswave: error: {error}\n"))
             stream.flush()
         raise SystemExit(status)
 
@@ -184,12 +184,14 @@ def text_of(error: BaseException) -> str:
 
 def report_of(error: BaseException) -> ExitReport:
     """Build the agent's report of an error, with this worker's progress; only an unexpected one has a traceback."""
+    shown = redaction.known().shown  # before a text is cut, which might leave half of a secret
     if exit_status_of(error) is not None:
         refused = is_refusal(error) and this_worker.may_fall_back
         is_faulty = isinstance(error, errors.Faulty)
-        return ExitReport(error=text_of(error)[:TEXT_MAX], refused=refused, is_faulty=is_faulty, **asdict(this_worker))
-    line = "".join(traceback.format_exception_only(error)).strip()
-    trace = "".join(traceback.format_exception(error))
+        text = shown(text_of(error))
+        return ExitReport(error=text[:TEXT_MAX], refused=refused, is_faulty=is_faulty, **asdict(this_worker))
+    line = shown("".join(traceback.format_exception_only(error)).strip())
+    trace = shown("".join(traceback.format_exception(error)))
     return ExitReport(error=line[:TEXT_MAX], trace=trace[-TRACE_MAX:], **asdict(this_worker))
 
 
@@ -197,7 +199,7 @@ def _write(path: Path, report: ExitReport) -> None:
     """Write a report to torchrun's error file, with the fields that torchrun reads."""
     values = {"message": report.error, "timestamp": int(report.failed_at), "elaswave": asdict(report)}
     path.parent.mkdir(parents=True, exist_ok=True)
-    write_file(path, json.dumps(values))
+    write_result(path, json.dumps(values))
 
 
 def _shares_stderr() -> bool:

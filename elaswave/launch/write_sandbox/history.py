@@ -188,7 +188,7 @@ def _publish(record: Path, filters: dict[str, bytes]) -> None:
     """
     for part, bits in filters.items():
         (record / part).mkdir(parents=True, exist_ok=True)
-        write_file(record / part / hashlib.sha256(bits).hexdigest()[:16], partial(Path.write_bytes, data=bits))
+        write_file(record / part / hashlib.sha256(bits).hexdigest()[:16], bits)
 
 
 def remove_history(run_folder: Path) -> None:

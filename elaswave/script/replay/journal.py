@@ -2,6 +2,9 @@
 
 A line has the events of a whole step, or one event between two loops. A `Skip` stands for a range of lines that need no
 replay. These lines stay, for a replay of all steps, but only a reader that needs them decompresses them.
+
+Checkpoints have the journal, so a secret stands in it by its name. Excerpts list those secrets beside the lines, as a
+new worker's host may lack them.
 """
 
 import gzip
@@ -13,12 +16,15 @@ from typing import Any, NamedTuple
 
 import torch
 
+from elaswave.base import redaction
+
 BLOCK_BYTES = 1 << 16  # of lines that are compressed together
 SKIPPED_BYTES_MAX = 64 << 20  # in a larger journal, the oldest skipped lines are dropped
 BYTES_MAX = 1 << 30  # and then the oldest of all lines
 Excerpt = Mapping[str, Any]  # lines and skips, as they are sent and stored; see `Journal.excerpt`
 _FIRST = attrgetter("first")
 _ENCODER = json.JSONEncoder(separators=(",", ":"))
+_named_secrets = dict[str, str]()  # those that lines or skips of this process name
 
 
 class Block(NamedTuple):
@@ -38,11 +44,11 @@ class Skip(NamedTuple):
 
     @classmethod
     def of(cls, first: int, stop: int, content: Any) -> Skip:
-        return cls(first, stop, _compress([_ENCODER.encode(content).encode()]))
+        return cls(first, stop, _compress([_encoded(_ENCODER.encode(content))]))
 
     @property
     def content(self) -> Any:
-        return json.loads(gzip.decompress(self.data))
+        return _decoded(gzip.decompress(self.data))
 
 
 class MissingLines(Exception):
@@ -82,7 +88,7 @@ class Journal:
     def append(self, events: Sequence[Any]) -> None:
         """Add a line that is still to be read."""
         # One call for a line with many large results would hold the interpreter lock, and so stop the heartbeats.
-        line = f"[{','.join(map(_ENCODER.encode, events))}]".encode()
+        line = _encoded(f"[{','.join(map(_ENCODER.encode, events))}]")
         self._tail.append(line)
         self._tail_bytes += len(line)
         if self._tail_bytes >= BLOCK_BYTES:
@@ -170,7 +176,7 @@ class Journal:
         self.position += 1
         if not self.has_unread:
             self._unpacked = -1, []
-        return json.loads(line)
+        return _decoded(line)
 
     # -- from one process to another -----------------------------------------------------------------------------
 
@@ -189,7 +195,7 @@ class Journal:
             "blocks": [(block.first - first, block.stop - first, len(block.data)) for block in blocks],
             "skipped": _as_tensor(skips),
             "skips": [(skip.first - first, skip.stop - first, len(skip.data)) for skip in skips],
-        }
+        } | ({"secrets": dict(_named_secrets)} if _named_secrets else {})
 
     def _blocks_in(self, first: int, stop: int) -> Iterator[Block]:
         """Yield compressed blocks with exactly the lines from `first` to before `stop`, including the newest lines."""
@@ -205,6 +211,8 @@ class Journal:
     def extend(self, first: int, excerpt: Excerpt) -> None:
         """Append the lines and skippable ranges that this journal lacks, from an excerpt starting at line `first`."""
         assert first <= len(self)
+        _named_secrets.update(excerpt.get("secrets", {}))
+        redaction.learn(_named_secrets)
         if first + excerpt["count"] <= len(self):
             return
         num_known = len(self)
@@ -220,6 +228,19 @@ class Journal:
 def without_skips(excerpt: Excerpt) -> Excerpt:
     """Return an excerpt of the journal without its skips, so that a replay of it runs every step."""
     return {**excerpt, "skipped": _as_tensor([]), "skips": []}
+
+
+def _encoded(text: str) -> bytes:
+    """Return the bytes of a line or skip from its JSON, with names in place of secrets."""
+    secrets = redaction.known()
+    if (hidden := secrets.hidden(text)) != text:
+        names = {name for name, _ in redaction.MARK.findall(hidden)}
+        _named_secrets.update((name, value) for name, value in secrets.values.items() if name in names)
+    return hidden.encode()
+
+
+def _decoded(data: bytes) -> Any:
+    return json.loads(redaction.known().revealed(data.decode(), is_json=True, may_lack=True))
 
 
 def _compress(lines: Sequence[bytes]) -> bytes:

@@ -22,7 +22,15 @@ from elaswave.errors import ProtocolError
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.nodes import Node, Scan
 from elaswave.script.variables.capture.outbox import Outbox, copy_on_devices, limit_changes
-from elaswave.script.variables.capture.records import Capture, Change, DeviceCopy, Staged, data_of
+from elaswave.script.variables.capture.records import (
+    Capture,
+    Change,
+    DeviceCopy,
+    Staged,
+    data_of,
+    with_secrets,
+    without_secrets,
+)
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.watch import Watch, variables_among
 from elaswave.script.variables.changes import format_paths
@@ -312,7 +320,7 @@ class MainValues:
         if state or self._watch.has_baseline:
             self._scan()
         if state:
-            self._outbox.committed.apply(data_of(state["values"]))
+            self._outbox.committed.apply(data_of(with_secrets(state["values"])))
         self._of_main = {*state.get("paths", ())}
         self._changed = set()
         self._changed_early = set()
@@ -408,3 +416,8 @@ class OnDevice:
         self._events = []
         self._changes_in_reads = []
         return changes
+
+
+def for_checkpoint(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a result of `MainValues.state` without secrets; `MainValues.load` takes that, too."""
+    return {**state, "values": without_secrets(state["values"])} if state else {}

@@ -12,8 +12,7 @@ import torch
 
 from elaswave.base.files import removing_unfinished
 from elaswave.errors import ConfigError
-from elaswave.state import states
-from elaswave.state.checkpoint import folders, remote, storage, uploads
+from elaswave.state.checkpoint import folders, remote, saved_values, storage, uploads
 from elaswave.state.checkpoint.folders import KEPT_FILE, Outcome
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest, read_manifest
 from elaswave.state.placeholders import ShardedTensorInfo, replace_placeholders, tensor_infos_in
@@ -34,11 +33,10 @@ def write(state: Mapping[str, Any], manifest: Manifest, final: Path) -> Outcome:
     Raises a ConfigError if `read` would refuse the state, and an OSError if writing fails or something else has this
     name.
     """
-    state = states.storable(state)
+    save_state = saved_values.saver(state)
     manifest = replace(manifest, attempt=folders.unique_name())
     if final.exists() and not ((final / MANIFEST_FILE).is_file() or _is_interrupted_upload(final)):
         raise FileExistsError(f"{final} exists, and is not a checkpoint")
-    save_state = partial(torch.save, state)
     if storage.renames(final.parent):
         unfinished = folders.unfinished_path(final.parent, manifest.step, manifest.attempt)
         folders.write_new_file(unfinished / KEPT_FILE, save_state)
@@ -72,14 +70,15 @@ def save(path: Path, value: Any) -> None:
         folders.write_file(path, partial(torch.save, value))
 
 
-def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
+def read(folder: Path, *, fills_marks: bool = True, needs_secrets: bool = True) -> dict[str, Any]:
     """Read the state of a training loop from a checkpoint.
 
-    Raises a ConfigError if it can't be read, or is of another kind of training. The stored state has only a placeholder
-    (a mark) for each sharded tensor; with `fills_marks`, the unsharded tensor is read in its place.
+    Raises a ConfigError if it can't be read, is of another kind of training, or names a secret that this process lacks
+    and `needs_secrets`. The stored state has only a placeholder (a mark) for each sharded tensor; with `fills_marks`,
+    the unsharded tensor is read in its place.
     """
     is_sharded = read_manifest(folder).num_parts > 0
-    state = _load(folder, "cpu", states.from_storable)
+    state = _load(folder, "cpu", partial(saved_values.restored, needs_secrets=needs_secrets))
     if not (is_sharded and fills_marks and tensor_infos_in(state)):
         return state
     first_part_numbers = [*accumulate((leaf.mp_size for leaf in tensor_infos_in(state)), initial=0)]
@@ -101,6 +100,8 @@ def _load(folder: Path, device: str, convert: Callable[[Any], Any]) -> Any:
     try:
         with path.open("rb") as file:
             return convert(torch.load(file, weights_only=True, map_location=device))
+    except ConfigError:
+        raise
     except Exception as error:  # torch raises whatever its unpickler meets
         raise ConfigError(RESUME_SETTING, str(folder), f"cannot be read: {error}") from error
 
@@ -127,7 +128,7 @@ def weights_in(folder: Path) -> dict[str, torch.Tensor]:
 
     With several modules, each name begins with the module's number.
     """
-    states_left = iter(read(folder)["kept"])
+    states_left = iter(read(folder, needs_secrets=False)["kept"])
     shapes = read_manifest(folder).shapes
     module_states = list[Mapping[str, Any]]()
     for number in dict.fromkeys(name.partition(".")[0] for name in shapes):

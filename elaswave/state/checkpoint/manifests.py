@@ -10,6 +10,7 @@ from typing import Any
 
 from pydantic import NonNegativeInt, TypeAdapter
 
+from elaswave.base import redaction
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
 from elaswave.state import slices
@@ -149,7 +150,7 @@ class Manifest:
         return self.corpus == identity or self.corpus_files == migrate.names_of_files(config.data.model_dump())
 
     def to_json(self) -> str:
-        return json.dumps({"format": FORMAT, **asdict(self)}, indent=1)
+        return redaction.known().hidden(json.dumps({"format": FORMAT, **asdict(self)}, indent=1))
 
 
 def numbered_like(stored: Mapping[str, str], present: Mapping[str, str]) -> dict[str, str]:
@@ -186,7 +187,7 @@ def read_manifest(folder: Path) -> Manifest:
     try:
         if path.stat().st_size > MANIFEST_BYTES_MAX:
             raise ValueError(f"larger than {MANIFEST_BYTES_MAX >> 20} MiB")
-        values = json.loads(path.read_text())
+        values = json.loads(redaction.known().revealed(path.read_text(), is_json=True, may_lack=True))
         if not isinstance(values, dict):
             raise ValueError("it is not a JSON object")
         if (number := values.pop("format", None)) not in range(1, FORMAT + 1):

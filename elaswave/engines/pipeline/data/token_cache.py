@@ -16,7 +16,7 @@ import numpy as np
 
 from elaswave.base.clock import Deadline
 from elaswave.base.file_lock import locked
-from elaswave.base.files import write_file
+from elaswave.base.files import make_private_folder, write_file
 from elaswave.engines.pipeline.data.columns import DOCUMENT_START
 from elaswave.engines.pipeline.data.known_files import FileArray, KnownFile, Reader, know
 from elaswave.errors import ConfigError
@@ -124,7 +124,7 @@ def _opened(path: Path, dtype: type, *row: int) -> FileArray:
 def _cache_folder() -> Path:
     try:
         folder = Path(os.environ.get(CACHE_VARIABLE) or Path.home() / ".cache") / "elaswave" / "tokens"
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder)  # others may not be allowed to read the corpus
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
         why = f"{error}; name a folder that can be written"
         raise ConfigError(CACHE_VARIABLE, os.environ.get(CACHE_VARIABLE, ""), why) from error

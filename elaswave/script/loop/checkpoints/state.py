@@ -15,6 +15,7 @@ from elaswave.launch.worker import successor
 from elaswave.script.loop.checkpoints.checkpointing import LACKS_VARIABLES
 from elaswave.script.loop.checkpoints.resume import adopt_marks
 from elaswave.script.loop.loop import Loop
+from elaswave.script.variables.main_values import for_checkpoint
 from elaswave.state.checkpoint import migrate
 from elaswave.state.numerics.digests import Digests
 
@@ -99,6 +100,6 @@ def _whole_script_state(loop: Loop, *, at_safe_point: bool) -> dict[str, Any]:
         "skipped_paths": sorted(loop.script.changes.skipped_paths),
         "causes": dict(loop.replayed.inspector.causes),
         **variables,
-        "of_main": loop.script.main_values.state() if successor.setup.has_skipped else {},
+        "of_main": for_checkpoint(loop.script.main_values.state()) if successor.setup.has_skipped else {},
         "written": write_sandbox.file_history.written_paths(),
     }

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Self
 
 import torch
 
-from elaswave.base.files import write_file
+from elaswave.base.files import make_private_folder, write_file
 from elaswave.base.topology import View
 from elaswave.launch.worker import successor
 from elaswave.run.run_folder import EVENTS_FOLDER, LATER_TRAINING, of_first_training
@@ -105,7 +105,7 @@ class Handover:
         Raises OSError, or RuntimeError as torch does when a disk is full.
         """
         name = f"{os.urandom(6).hex()}.pt"
-        self.folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(self.folder)  # the script's values may have secrets
         write_file(self.folder / name, lambda path: torch.save(states.storable(value), path))
         return name
 

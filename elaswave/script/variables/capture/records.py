@@ -4,7 +4,7 @@ import ctypes
 import hashlib
 import json
 import weakref
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from elaswave.base import redaction
 from elaswave.base.device_copies import PendingRead
 from elaswave.errors import ConfigError, ProtocolError
 from elaswave.state import states
@@ -444,6 +445,26 @@ def _parse_entries(num_known: int, length: int, positions: Any, texts: Any) -> d
 
 def _are(kind: type, values: Any) -> bool:
     return type(values) is list and (not values or {*map(type, values)} == {kind})
+
+
+def without_secrets(message: torch.Tensor) -> torch.Tensor:
+    """Return a message for a checkpoint, with the names of secrets in place of their values."""
+    return _with_texts(message, redaction.known().hidden)
+
+
+def with_secrets(message: torch.Tensor) -> torch.Tensor:
+    """Return a checkpoint's message with this run's secrets; raise ConfigError if it lacks one."""
+    return _with_texts(message, partial(redaction.known().revealed, is_json=True))
+
+
+def _with_texts(message: torch.Tensor, function: Callable[[str], str]) -> torch.Tensor:
+    """Apply a function to the texts of a message, and leave the bytes of its arrays as they are."""
+    data = data_of(message)
+    start = 4 + int.from_bytes(data[:4])
+    text = data[4:start].decode()
+    if function(text) == text:  # as usual; a walk through a long history would take much longer
+        return message
+    return as_tensor(_framed(states.map_texts(json.loads(text), function), [data[start:]]))
 
 
 def as_tensor(data: bytes) -> torch.Tensor:

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -55,6 +56,7 @@ def tune(lora=None, **sections):
 
 def write_export():
     assert export.run(["run", "out", "--transformers"]) == 0
+    assert len({path.stat().st_mode for path in Path("out").iterdir()}) == 1, "the weights follow the umask, too"
 
 
 def load(name):
