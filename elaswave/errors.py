@@ -134,6 +134,10 @@ class Damaged(CorruptState):
     """A worker's shard differs from the committed one; it is restored from a snapshot."""
 
 
+class LacksMemory(Damaged):
+    """A job's only worker has run out of memory in a step; it restores the last committed one, and plans again."""
+
+
 class Unrecoverable(ElasWaveError):
     """A shard and all its snapshots are lost; the message names what was lost, and where to resume."""
 

@@ -1,6 +1,8 @@
 """Chooses and prepares the device that a worker computes on, and reports its kind, memory and errors."""
 
+import errno
 import os
+import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -10,7 +12,7 @@ import torch
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.gpus import VISIBLE
-from elaswave.errors import ConfigError, NotElastic
+from elaswave.errors import ConfigError, ElasWaveError, NotElastic
 
 CPU = torch.device("cpu")
 
@@ -23,6 +25,10 @@ FREED_TIMEOUT_S = 10.0  # timeout for the driver to free the memory of a dead pr
 FREED_POLL_S = 0.1  # interval at which the free memory is checked
 FREED_STABLE_POLLS = 5  # after so many checks without a change, all memory is taken to be free
 FAST_NUMERICS_REMEDY = "training.numerics = 'fast' if results may depend on which workers compute"
+# torch has no class of errors for the host's allocator, nor for those of CUDA's libraries
+LACK_OF_MEMORY = re.compile(
+    "(can't|cannot) allocate memory|out of memory|bad_alloc|_STATUS_ALLOC_FAILED", re.IGNORECASE
+)
 _WITHOUT_UTILIZATION = set[str]()  # kinds of devices that don't report their utilization
 
 
@@ -147,9 +153,19 @@ def peak_memory(device: torch.device) -> int:
     return 0 if device == CPU else torch.accelerator.max_memory_allocated(device)
 
 
+def allocated_memory(device: torch.device) -> tuple[int, int]:
+    """Return the bytes of this process's tensors on an accelerator, and their peak. The host doesn't wait for it."""
+    statistics = torch.accelerator.memory_stats(device)
+    return statistics.get("allocated_bytes.all.current", 0), statistics.get("allocated_bytes.all.peak", 0)
+
+
 def usable_memory(device: torch.device) -> int:
-    """Return the bytes of a device that this process has or could get; 0 for the CPU."""
-    return 0 if device == CPU else memory(device).free_bytes + torch.accelerator.memory_reserved(device)
+    """Return the bytes of a device that this process has or could get, within its allowed fraction; 0 for the CPU."""
+    if device == CPU:
+        return 0
+    free_bytes, total_bytes = memory(device)
+    fraction = torch.cuda.get_per_process_memory_fraction(device) if device.type == "cuda" else 1.0
+    return min(free_bytes + torch.accelerator.memory_reserved(device), int(fraction * total_bytes))
 
 
 def never_used_memory(device: torch.device) -> int:
@@ -201,10 +217,25 @@ def usage(device: torch.device, *, exactly: bool = True) -> Usage:
     return fields
 
 
+def is_lack_of_memory(error: BaseException) -> bool:
+    """Return whether an error says that an allocation of this process has failed, on the host or on a device."""
+    if isinstance(error, MemoryError | torch.OutOfMemoryError):
+        return True
+    if isinstance(error, OSError):
+        return error.errno == errno.ENOMEM
+    is_of_library = isinstance(error, RuntimeError) and not isinstance(error, ElasWaveError)
+    return is_of_library and LACK_OF_MEMORY.search(str(error)) is not None
+
+
 def explain_error(error: BaseException, device: torch.device, remedy: str) -> None:
     """Add a note to a device's error that says what it means for this worker; `remedy` is against too little memory."""
     if isinstance(error, torch.OutOfMemoryError):
         error.add_note(f"elaswave: {device} has too little memory for this worker: {remedy}")
+    elif is_lack_of_memory(error):
+        where = device if isinstance(error, torch.AcceleratorError) else "the host or its device"
+        error.add_note(
+            f"elaswave: {'the host' if device == CPU else where} has too little memory for this worker: {remedy}"
+        )
     elif isinstance(error, torch.AcceleratorError):
         error.add_note(
             f"elaswave: {device} has failed, and this process can't use it any more; a new process replaces this one"

@@ -74,7 +74,7 @@ class View:
     finished: bool = False  # a member has completed the last step; lost workers are not replaced any more
     term: int = 0  # how often the primary has changed
     coming: tuple[int, ...] = ()  # free ranks that a node was going to fill when this view was made, ascending
-    relinks: int = 0  # how often live members had to reopen connections; all enter such a view at once
+    relinks: int = 0  # how often live members had to reconnect or were interrupted; all enter such a view at once
     main: str = ""  # id of the worker that has run the script's setup as the main one; empty: any member can be it
     successor: Successor | None = None  # is on its way, as `main` is no member any more
     lineage: str = field(default="", compare=False)  # the random name of the job, which no other one has

@@ -2,7 +2,8 @@
 
 The process group forms in the background, and all members switch to it in the same step. If a member or a collective
 fails, the current step continues at once over the built-in transport (`elaswave.communicator`). A large job waits for
-the next process group instead: that transport would need a link between every two members, and far longer.
+the next process group instead: that transport would need a link between every two members, and far longer. A job whose
+workers compute a layer together waits for NCCL at any size, as each layer's exchanges would pass through the host.
 
 `carry` is synchronous: members meet before and after the collective, and the host waits for the device. `order` only
 enqueues the collective; a later vote tells whether its result is valid.
@@ -63,7 +64,7 @@ SUCCESSES_TO_FORGET = 100  # successful operations in a row after which earlier 
 VIEW_S = 2 * LEFT_BEHIND_S  # after a process group fails, wait this long for news of a failed member
 CLOSE_S = 2.0  # how long a closing worker waits for threads of torch
 FORMING_PAUSES_S = (0.1, 0.2, 0.5, 1.0, *[2.0] * int(2 * FORM_TIMEOUT_S))
-"""Pauses of a large job that waits for process groups to form; after each, its members compare their progress."""
+"""Pauses of a job that waits for process groups to form; after each, its members compare their progress."""
 FORMING_POLL_S = 0.02
 LOOPBACK = "127.0.0.1"
 FALLS_BACK = "The job falls back to the built-in transport"
@@ -84,6 +85,7 @@ class CollectiveBackend:
     Attributes:
         used: the backend of the last step.
         faults: the record of NCCL's crashes and wrong results.
+        own_errors: those that are raised as they are, and don't count as a failure of a process group.
     """
 
     def __init__(
@@ -97,8 +99,10 @@ class CollectiveBackend:
         self._is_all_to_all: Callable[[Group], bool] = lambda _: False
         self._partners_in: Callable[[Group], Sequence[int]] = lambda _: ()
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
+        self._wanted: Sequence[Group] = ()  # those for which process groups have last begun to form
         self._unformed: list[Group] = []  # groups whose process groups have not begun to form
         self.faults = NcclFaults(run_folder)
+        self.own_errors: tuple[type[Exception], ...] = (torch.AcceleratorError,)
         self._why_ruled_out = ""  # why NCCL is off for the rest of the run; empty while it may be used
         self._must_report_nccl_off = False
         self._steps_to_check = 0  # for so many more steps, the members compare samples of NCCL's results
@@ -128,7 +132,7 @@ class CollectiveBackend:
                 so it must start from the beginning.
         """
         self.used = Collectives.LINKS
-        while self._has_process_groups(everyone, groups, device):
+        while self.choose(everyone, groups, device):
             if outcome := self._run_checked(everyone, device, work):
                 return outcome[0]
             # A small job goes on over the built-in transport; a large one waits for new process groups.
@@ -151,7 +155,7 @@ class CollectiveBackend:
         """
         self.used = Collectives.LINKS
         have_formed = self._agreed and self._edits == self._communicator.edit_count
-        if not (have_formed if groups is None else self._has_process_groups(everyone, groups, device)):
+        if not (have_formed if groups is None else self.choose(everyone, groups, device)):
             return work(lambda group: self._for_device(group, device))
         self.used = self._kind
         self._unconfirmed = self._unconfirmed or [*(self._groups or {}).values()]  # earlier ones may have failed
@@ -203,7 +207,7 @@ class CollectiveBackend:
             for group in groups:
                 group.confirm()  # an abort leaves wrong bytes, too
         except RuntimeError as error:
-            if isinstance(error, torch.AcceleratorError):
+            if isinstance(error, self.own_errors):
                 raise
             why = f"{type(error).__name__}: {error}"
         rows, summaries = reports.exchange(
@@ -283,7 +287,7 @@ class CollectiveBackend:
         The others may otherwise continue, or block in that collective. This raises PeerLost once the nodes have
         published a new view of the membership.
         """
-        if isinstance(error, torch.AcceleratorError):
+        if isinstance(error, self.own_errors):
             raise error
         groups = self._unconfirmed
         self.end()
@@ -304,10 +308,13 @@ class CollectiveBackend:
     def carry_on[Result](self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
         """Run `work`, which exchanges a step's updated weights, on the backend that has reduced its gradients.
 
-        If a process group fails, `work` runs again on the built-in transport.
+        If a process group fails, `work` runs again: on the built-in transport, or in a large job on new ones.
         """
-        if self.is_on and (outcome := self._run_checked(everyone, device, work)):
-            return outcome[0]
+        if self.is_on:
+            if outcome := self._run_checked(everyone, device, work):
+                return outcome[0]
+            if everyone.is_large:
+                return self.carry(everyone, self._wanted, device, work)
         return work(lambda group: self._for_device(group, device))
 
     def present(self, group: Group, device: torch.device) -> Group | TorchGroup:
@@ -341,16 +348,23 @@ class CollectiveBackend:
         self._form_and_agree(everyone, groups, device)
         return self._agreed
 
-    def _has_process_groups(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
-        """Return whether all members use torch's process groups for the next operation, and not the built-in transport.
+    def choose(
+        self, everyone: Group, groups: Sequence[Group], device: torch.device, *, has_mates: bool = False
+    ) -> bool:
+        """Return whether all members use torch's process groups from now on, or the built-in transport. Collective.
 
-        A large job first waits until they have formed, or have failed too often.
+        A large job first waits until they have formed, or have failed too often. So does any job for NCCL if it
+        `has_mates`: workers that compute a layer together.
         """
-        for pause_s in FORMING_PAUSES_S:
+        tries = Counter[int]()  # by the number of groups that are left, so that each one begins with short pauses
+        for _ in FORMING_PAUSES_S:
             if self.prepare(everyone, groups, device):
                 return True
-            if not everyone.is_large or self._kind is Collectives.LINKS or self._failures >= FAILURES_MAX:
+            waits = everyone.is_large or (has_mates and everyone.size > 1 and self._kind is Collectives.NCCL)
+            if not waits or self._kind is Collectives.LINKS or self._failures >= FAILURES_MAX:
                 return False
+            pause_s = FORMING_PAUSES_S[tries[len(self._unformed)]]
+            tries[len(self._unformed)] += 1
             with suppress(DeadlineExceeded):
                 self._communicator.wait(
                     self._has_initialization_ended, pause_s, lambda: "process groups", poll_s=FORMING_POLL_S
@@ -413,7 +427,7 @@ class CollectiveBackend:
             self.end()
             raise
         except (RuntimeError, DeadlineExceeded) as error:
-            if isinstance(error, torch.AcceleratorError):
+            if isinstance(error, self.own_errors):
                 raise
             self.end()  # frees members that wait for this worker in the process group
             return None, f"{type(error).__name__}: {error}"
@@ -430,6 +444,7 @@ class CollectiveBackend:
                 return
             check(self._kind, device)
             self._groups = {}
+            self._wanted = groups
             self._unformed = forming_order(everyone, groups)
             if self._kind is Collectives.NCCL and device.type == "cuda":
                 self.faults.watch_for_crash(everyone.members[everyone.rank], everyone.size)

@@ -27,7 +27,7 @@ from elaswave.core.replacements import (
 )
 from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait
-from elaswave.errors import PeerLost, Unrecoverable
+from elaswave.errors import LacksMemory, PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
 from elaswave.run.event_fields import Recovered, RecoveryFields
 from elaswave.run.events import Kind, Phase
@@ -83,6 +83,9 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
         except PeerLost:
             has_failed = True
             target = None
+            is_intact = False
+        except LacksMemory:
+            target = member.view
             is_intact = False
         except Unrecoverable as error:
             member.restart.after_lost_state(error)

@@ -183,6 +183,8 @@ class NodeWorkers:
                 self._on_ready(now, worker)
             case msg.Suspect() if self._suspect_limit.allows(now, message.worker_id):
                 self.actions.append(ToPrimary(message))
+            case msg.Interrupt():
+                self.actions.append(ToPrimary(message))
             case msg.Await():
                 self.actions.append(ToPrimary(replace(message, by=worker_id)))
             case msg.Depart():

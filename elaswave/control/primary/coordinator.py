@@ -288,6 +288,9 @@ class Coordinator:
                     self._complaints.add(now, worker_id)
                 if self._suspect_limit.allows(now, worker_id):
                     self._forward(message, actions)
+            case msg.Interrupt(epoch=epoch, why=why) if view is not None and epoch == view.epoch:
+                self._complaints.interruption = why
+                self._needs_decision = True
             case msg.Await(worker_id=worker_id) if worker_id in members:
                 if self._await_limit.allows(now, worker_id):
                     self._forward(message, actions)
@@ -403,7 +406,7 @@ class Coordinator:
         if self.replicated.view is not None:
             self.replicated.confirm(self._registry.nodes_with_epoch(self.replicated.view.epoch))
         state = self.replicated.state(self._registry.states(self._admission.refused), self.limits)
-        state = self._complaints.with_unreachable(now, state)
+        state = self._complaints.with_unreachable(now, replace(state, interruption=self._complaints.interruption))
         state, quarantine_events = self._quarantine.with_waiting(now, state)
         actions += quarantine_events
         state = self._admission.with_delayed_joiners(now, state, self.timeouts.node_ready_wait_s)

@@ -297,6 +297,7 @@ class Complaints:
 
     primary_id: str  # node of the primary, which is evicted last
     timeouts: Timeouts
+    interruption: str = ""  # why a member has asked for a view; that counts against nobody
     _complained_at: dict[str, float] = field(default_factory=dict)
     _reconnects: list[tuple[float, str]] = field(default_factory=list)
 
@@ -350,3 +351,4 @@ class Complaints:
         """
         self._reconnects = [*self._recent_reconnects(now), *((now, worker) for worker in sorted(state.unreachable))]
         self._complained_at = {}
+        self.interruption = ""

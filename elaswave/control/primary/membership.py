@@ -45,6 +45,7 @@ class MembershipState:
     waiting: frozenset[str] = frozenset()
     unreachable: frozenset[str] = frozenset()  # live members to which others have lost their connections
     evicted: frozenset[str] = frozenset()  # those of them that others still cannot reach after reconnecting
+    interruption: str = ""  # why a member has asked for a view that interrupts all
     # ids of workers that also count for the quorum, until enough of them have seen the newest view; empty: its members
     # alone decide
     electorate: frozenset[str] = frozenset()
@@ -71,6 +72,7 @@ class Changes:
     # statuses of `MembershipState.electorate`; empty: the members alone decide
     electors: Mapping[str, Status] = field(default_factory=dict)
     unreachable: frozenset[str] = frozenset()  # members that must reconnect
+    interruption: str = ""
     addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
     has_main_changed: bool = False  # it has become known, or so has that its successor doesn't come
     witness_decides: bool = False  # see `partitions.decide_partition`
@@ -82,8 +84,13 @@ class Changes:
         return any(status in (Status.LOST, Status.UNKNOWN) for status in self.statuses.values())
 
     @property
+    def interrupts(self) -> bool:
+        """Whether all members must enter the next view at once, even if none has failed."""
+        return bool(self.unreachable or self.interruption)
+
+    @property
     def any(self) -> bool:
-        return bool(self.joiners or self.unreachable or self.addresses or self.has_main_changed) or any(
+        return bool(self.joiners or self.interrupts or self.addresses or self.has_main_changed) or any(
             status is not Status.ALIVE for status in self.statuses.values()
         )
 
@@ -118,6 +125,7 @@ def changes_in(state: MembershipState) -> Changes:
         member_changes,
         joiners=joiners,
         unreachable=unreachable,
+        interruption=state.interruption,
         addresses=addresses,
         has_main_changed=_succession(state, view.members) != (view.main, view.successor),
     )
@@ -301,7 +309,7 @@ def _view_after(old: View, state: MembershipState, changes: Changes) -> View:
         finished=finished,
         term=state.term,
         coming=() if finished else ranks_with_replacement(state, members, still_free),
-        relinks=old.relinks + bool(changes.unreachable),
+        relinks=old.relinks + changes.interrupts,
     )
 
 
@@ -428,6 +436,7 @@ def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequ
     parts += [
         f"connections to rank {member.rank} broke" for member in old.members if member.worker_id in changes.unreachable
     ]
+    parts += [changes.interruption] if changes.interruption else []
     parts += [f"news of rank {member.rank}" for member in old.members if member.worker_id in changes.addresses]
     if len(parts) > REASONS_SHOWN:
         parts[REASONS_SHOWN:] = [f"and {len(parts) - REASONS_SHOWN} more"]

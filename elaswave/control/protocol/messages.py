@@ -1,9 +1,9 @@
 """All messages of the control plane, and the validation of received ones.
 
-worker --> node      WorkerHello, Standby, IsMain, Join, Pulse, Holders, Suspect, Await, Depart, Failed,
-                     NoSuccessor, AskPreview, Bye
+worker --> node      WorkerHello, Standby, IsMain, Join, Pulse, Holders, Suspect, Await, Interrupt, Depart,
+                     Failed, NoSuccessor, AskPreview, Bye
 node   --> worker    WorkerWelcome, Activate, Spares, Succession, Preview, NewView, Coming, LeaveSoon, Turned
-node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Failed, Resend, StopJob, Bye
+node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Interrupt, Failed, Resend, StopJob, Bye
 primary --> node     NodeWelcome, Redirect, Resend, Roster, NewView, Coming, Turned, Pulse, StopJob
 primary --> seed     Claim
 """
@@ -18,7 +18,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.codec import from_json, to_json, validator_of
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
-VERSION = 15  # both ends of a connection must have the same version
+VERSION = 16  # both ends of a connection must have the same version
 NO_EPOCH = -1  # stands for the epoch of a view where there is none, or none is known
 
 _ID = re.compile(r"[0-9a-f]{12}")
@@ -68,6 +68,14 @@ class Suspect(Message):
     """A worker reports that `worker_id` doesn't respond."""
 
     worker_id: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Interrupt(Message):
+    """A member can't go on with its step, and asks for a view that interrupts all, if that of `epoch` is the newest."""
+
+    epoch: int
     why: str
 
 
@@ -429,7 +437,7 @@ def _check(message: Message) -> None:
                 raise ProtocolError(f"Join.address: larger than {TEXT_MAX} characters")
         case Await(stack=stack) if len(stack) > TEXT_MAX:
             raise ProtocolError(f"Await: stack longer than {TEXT_MAX} characters")
-        case Suspect(why=text) | Await(why=text) | Turned(reason=text) | Failed(error=text):
+        case Suspect(why=text) | Await(why=text) | Interrupt(why=text) | Turned(reason=text) | Failed(error=text):
             if len(text) > TEXT_MAX:
                 raise ProtocolError(f"{type(message).__name__}: text longer than {TEXT_MAX} characters")
 

@@ -3,7 +3,6 @@
 Built-in models have formulas, so that planning for them doesn't import torch. Others run on torch's fake tensors.
 """
 
-import re
 import resource
 from collections import Counter
 from collections.abc import Callable, Generator
@@ -20,6 +19,7 @@ from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, Lay
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.status import this_worker
+lazy from elaswave.base.device import is_lack_of_memory
 lazy from elaswave.engines.pipeline.build import optimizer_maker
 lazy from elaswave.engines.pipeline.execution.layers import Layers
 lazy from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
@@ -34,7 +34,6 @@ BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in 
 GATHERED_INPUTS = 2  # that each position of a group saves whole: those of a block's attention and feed-forward network
 LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass of a cross entropy has at once
 TRAINED_BYTES_MIN = 8  # of a weight and its gradient's sum, at each worker that holds it
-LACK_OF_MEMORY = re.compile("(can't|cannot) allocate memory|out of memory|bad_alloc|^MemoryError", re.IGNORECASE)
 THREAD_FLOPS = 1e11  # about what a fast core reaches
 
 
@@ -131,7 +130,7 @@ def refusing_lack_of_memory(config: Config) -> Generator[None]:
         yield
     except (MemoryError, OSError, RuntimeError) as error:
         is_early = this_worker.steps_trained < 2 and not arrival.is_late()  # later, the others can go on
-        if not (is_early and LACK_OF_MEMORY.search(f"{type(error).__name__}: {error}")):
+        if not (is_early and is_lack_of_memory(error)):
             raise
         why = "a worker has run out of memory; use smaller sizes or micro-batches, more stages, or more memory"
         raise ConfigError("model", _sizes_of(config), why) from error

@@ -1,7 +1,10 @@
 """Plans by measured times: collects how long each layer takes and which workers are slow, and calls the planner."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from typing import Any
 
 from elaswave.base import device
 from elaswave.base.topology import View
@@ -21,11 +24,14 @@ from elaswave.core.speeds import SPARES_WORDS, StragglerDetector, spares_report
 from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.pipeline.execution.layer_timer import LAYER_WORDS
 from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.memory_budget import MemoryBudget
 from elaswave.engines.pipeline.plan_changes import PlanAnnouncer
 from elaswave.engines.pipeline.planner.pipeline_resharding import layers_gib_of
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
 from elaswave.engines.pipeline.planner.scheduler import POLICIES, make_plan, step_time
+from elaswave.errors import ConfigError
 from elaswave.run.event_fields import Costs, Slow
+from elaswave.state.zero.schema import UpdateRule
 
 WORTHWHILE_TIME_SHARE = 0.97  # a new plan without a fault must make steps shorter than this share of their present time
 
@@ -40,15 +46,17 @@ class OnlinePlanner(StragglerDetector):
         self.present_plan = EMPTY_PLAN
         self._announcer = PlanAnnouncer()
         self._stage: Stage | None = None
+        self._budget: MemoryBudget | None = None
         # a plan whose clocks are to be chosen, and this worker's index
         self._plan_without_clocks: tuple[Plan, int] | None = None
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
         self._others_sum_bytes = 0
 
-    def begin(self, stage: Stage) -> None:
-        """Give the planner the model's stage; only the first call, before the first plan, has an effect."""
+    def begin(self, stage: Stage, rule: UpdateRule) -> None:
+        """Give the planner the stage and the optimizer; only the first call, before the first plan, has an effect."""
         if self._agreed is None:
             self._stage = stage
+            self._budget = MemoryBudget(self._config, stage, rule)
             self._memory = device.memory(stage.device).total_bytes
             self.set_profile(stage.layers.profile())
 
@@ -58,28 +66,37 @@ class OnlinePlanner(StragglerDetector):
         return self._stage
 
     @property
+    def budget(self) -> MemoryBudget:
+        assert self._budget is not None, "the first plan begins it"
+        return self._budget
+
+    @property
     def costs(self) -> tuple[float, ...]:
         return self.stage.layers.profile().costs
 
     # -- reports -----------------------------------------------------------------------------------------------
 
-    def report(self, member: Member, step: int) -> list[int]:
-        """Return the times of this worker's layers and messages, to be sent with a commit; empty in most steps."""
+    def report(self, member: Member, step: int) -> dict[str, Any]:
+        """Return this worker's measured times and memory, to be sent with a commit; empty in most steps."""
         self.stage.timer.commit()
-        if not self.due(step):
-            return []
+        memory = self.budget.report(member, self.present_plan)
+        return ({"memory": memory} if memory else {}) | ({"times": self._times(member, step)} if self.due(step) else {})
+
+    def _times(self, member: Member, step: int) -> list[int]:
         held = self.present_plan.layers[member.index]
         layers = self.stage.timer.report_layers(
             held, self.costs, max(map(len, self.present_plan.layers)), self._governor.slowdown
         )
         return [*spares_report(member, step), *self.stage.timer.report_messages(), *layers]
 
-    def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
-        """Update the cost model with the layer times that all workers sent with a commit, and announce a new plan."""
+    def learn(self, member: Member, step: int, measured: Sequence[Mapping[str, Any]]) -> None:
+        """Take in the `report` that each worker has sent with a commit, and announce a new plan."""
         self._announcer.note_step(member, step, self.present_plan)
         self.standby = None
-        if not rows or not rows[0]:  # no times were due in this step
+        self.budget.learn(self.present_plan, [of_worker.get("memory", []) for of_worker in measured])
+        if not self.due(step):
             return
+        rows = [of_worker["times"] for of_worker in measured]
         reports = [
             _cost_report(worker_id, layers, row[SPARES_WORDS:])
             for worker_id, layers, row in zip(self.present_plan.worker_ids, self.present_plan.layers, rows, strict=True)
@@ -97,10 +114,24 @@ class OnlinePlanner(StragglerDetector):
         self._agreed = fix_for_ranks(self.agreed, view.ranks())
         if self.agreed.costs is not None:
             self.stage.layers.set_costs(self.agreed.costs)
+        self.budget.begin_plan()
+        return self._fitting_plan(before, view, self.agreed.slowdowns)
+
+    def _fitting_plan(self, before: View | None, view: View, slow: Mapping[str, float]) -> Plan:
+        """Return the fastest plan that fits the members' memory; raises ConfigError if there is none."""
         profile = self.profile()
         if self._config.planner.policy is not PolicyName.ELASWAVE:
-            return POLICIES[self._config.planner.policy].make_plan(self._config, before, view, profile)
-        return make_plan(self._config, before, view, profile, self.agreed.slowdowns)
+            plan = POLICIES[self._config.planner.policy].make_plan(self._config, before, view, profile)
+            return self.budget.fit(plan, profile, None)
+        plan_within = partial(make_plan, self._config, before, view, profile, slow)
+        return self.budget.fit(plan_within(None), profile, plan_within)
+
+    def _plan_for_speeds(self, view: View, slow: Mapping[str, float]) -> Plan:
+        """Return the best plan for the present members at these slowdowns; the present one unless another fits."""
+        with suppress(ConfigError):
+            if self.budget.fits(plan := self._fitting_plan(view, view, slow)):
+                return plan
+        return self.present_plan
 
     def profile(self) -> Profile:
         """Return the planner's input: the layers' costs and sizes, the cost of a message, and the memory limit."""
@@ -113,16 +144,18 @@ class OnlinePlanner(StragglerDetector):
         return max(self._others_sum_bytes, self.stage.gradients.dtype.itemsize)
 
     def version(self) -> list[int]:
-        """Return numbers by which members find the newest costs, then the sums' width and the device's memory."""
-        return [*super().version(), self._sum_bytes(), self._memory]
+        """Return numbers by which members find the newest costs, then the sums' width and those of the memory."""
+        return [*super().version(), self._sum_bytes(), self._memory, *self.budget.version()]
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
-        """Give all workers the newest cost model and the smallest device memory; return whether to plan again."""
+        """Give all workers the newest cost model and what is known of memory; return whether to plan again."""
         before = self.agreed
-        limits = {(sum_bytes, memory) for *_, sum_bytes, memory in rows}
+        split = len(super().version())
+        limits = {(row[split], row[split + 1]) for row in rows}
         self._others_sum_bytes = max(sum_bytes for sum_bytes, _ in limits)
         self._memory = min(memory for _, memory in limits)
-        changed = super().share_newest(member, [row[:-2] for row in rows]) or len(limits) > 1
+        changed = super().share_newest(member, [row[:split] for row in rows]) or len(limits) > 1
+        changed |= self.budget.share(member, [row[split + 2 :] for row in rows], self._sum_bytes())
         if self.agreed is not before:
             self.stage.layers.set_costs(self.agreed.costs or self.agreed.profile.costs)
         return changed
@@ -138,10 +171,9 @@ class OnlinePlanner(StragglerDetector):
             return None
         considered = self.agreed.considered  # the slowdowns at the last such decision
         current = slowdowns(self.agreed)
-        profile = self.profile()
         costs = self.costs
         parallel = self._config.parallelism
-        new_plan = make_plan(self._config, member.view, member.view, profile, current)
+        new_plan = self._plan_for_speeds(member.view, current)
         present_time = step_time(self.present_plan, parallel, costs, current)
         is_worth_it = step_time(new_plan, parallel, costs, current) < present_time * WORTHWHILE_TIME_SHARE
         better = new_plan if is_worth_it else None
@@ -163,8 +195,7 @@ class OnlinePlanner(StragglerDetector):
             return None
 
         def best_step_time(slow: Mapping[str, float]) -> float:
-            new_plan = make_plan(config, view, view, self.profile(), slow)
-            return step_time(new_plan, config.parallelism, costs, slow)
+            return step_time(self._plan_for_speeds(view, slow), config.parallelism, costs, slow)
 
         return self.worker_to_swap(
             member, lambda slow: step_time(plan, config.parallelism, costs, slow), best_step_time

@@ -21,6 +21,7 @@ from typing import NamedTuple
 import torch
 
 from elaswave.base.allocation import scratch
+from elaswave.base.device import is_lack_of_memory
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import intersect
 from elaswave.base.tensor_blocks import Scalars
@@ -280,6 +281,8 @@ class UpdateBuilder:
         try:
             step_whole(rule, whole, tensors, gradient.mul_(self.update.scale), options, self._scalars_of(whole) or {})
         except Exception as error:
+            if is_lack_of_memory(error):  # no fault of the optimizer
+                raise
             self.error = self.error or error
         if self._is_check:
             self.digests[f"{whole.name}\n{whole.spans[0]}"] = digest_of_all(tensors)

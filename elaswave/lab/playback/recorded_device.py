@@ -214,6 +214,7 @@ def install(per_node: int) -> None:
         memory_allocated=_returning(0),
         max_memory_allocated=_returning(0),
         memory_reserved=_returning(0),
+        memory_stats=_returning({}),
         empty_cache=_returning(None),
     )
     vars(dist).update(ProcessGroupNCCL2=Nccl)  # torch for CPUs has none

@@ -387,6 +387,10 @@ class NodeClient(NodeClientCore):
         """Report that another worker doesn't respond; its node will check it."""
         self._send(msg.Suspect(worker_id=worker_id, why=why[:WHY_MAX]))
 
+    def interrupt(self, why: str) -> None:
+        """Ask for a view with the same members, in which all repeat their step."""
+        self._send(msg.Interrupt(epoch=self.newest_view.epoch, why=why[:WHY_MAX]))
+
     def report_awaited(self, worker_id: str, why: str, waited_s: float, *, is_guess: bool = False) -> None:
         """Report that this worker has waited `waited_s` for the worker `worker_id`, whose node then checks for a hang.
 

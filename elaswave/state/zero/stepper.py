@@ -92,14 +92,18 @@ class Stepper:
 
         With a device, the state is complete when the present stream has done its work. An error leaves no version.
         """
-        for _ in self.apply_by_blocks(slot, update, looks):
-            pass
+        for lack in self.apply_by_blocks(slot, update, looks):
+            if lack is not None:
+                raise lack
 
     @torch.no_grad()
     def apply_by_blocks(
         self, slot: ShardSlot, update: Update, looks: tuple[Look, Look] | None = None
-    ) -> Iterator[None]:
-        """Do what `apply` does, and pause between two blocks; the state has no version until the last one."""
+    ) -> Iterator[torch.OutOfMemoryError | None]:
+        """Do what `apply` does, and pause between two blocks; the state has no version until the last one.
+
+        If the device has no room for a block of a state on the host, this yields the error, and then tries it again.
+        """
         assert slot.version == update.version - 1
         if not update.rows:
             self._skip(slot, update, looks or ())
@@ -110,9 +114,9 @@ class Stepper:
         cohorts, lagging = self.cohorts(slot.scalars, update.skipped)
         runs_by_cohort = [self._runs_by_block(cohorts[0].ranges), *(self._find_runs(c.ranges) for c in cohorts[1:])]
         stepped: dict[int, Scalars] = {}  # the new scalars of each cohort, which are the same in every block
-        for number, ranges in enumerate(self._blocks):
-            if number:
-                yield
+        is_copied = slot.raw.is_cpu and self._device != CPU
+
+        def step(number: int, ranges: Ranges) -> None:
             place = slice(number * self._block_size, number * self._block_size + count(ranges))
             stored = {kind: tensor[place] for kind, tensor in slot.tensors.items()}
             tensors = {kind: self._on_device(tensor) for kind, tensor in stored.items()}
@@ -129,10 +133,21 @@ class Stepper:
                     stepped[index] = step_block(rule, tensors, gradient, update.scale, left, options, cohort)
             if looks:
                 looks[1](ranges, tensors)
-            if slot.raw.is_cpu and self._device != CPU:
+            if is_copied:
                 for kind, tensor in stored.items():
                     _queue_copy(tensor, tensors[kind])
-            del tensors, gradient, start  # the device's memory is free during the pause
+
+        for number, ranges in enumerate(self._blocks):
+            if number:
+                yield None
+            while True:
+                try:
+                    step(number, ranges)
+                    break
+                except torch.OutOfMemoryError as error:
+                    if looks or not is_copied:
+                        raise
+                    yield error.with_traceback(None)  # whose frames have the block's memory
         for index, cohort in enumerate(cohorts):
             lagging |= {weight: self._state_of(weight, stepped[index]) for weight in cohort.lagging}
         still_lagging = {

@@ -1,7 +1,9 @@
 """Layers that are computed on another device than the host have the bits of the CPU, whatever befalls workers."""
 
+import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -12,6 +14,7 @@ import pytest
 from support import pretended
 from support.training import MiniJob, Starter, digests, fault, history_of, with_standbys
 
+from elaswave.errors import BenchError
 from elaswave.lab.bench.accelerator import PARTS
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
@@ -40,11 +43,16 @@ def there(failure: Path) -> Iterator[Starter]:
         process.close()
 
 
+@pytest.fixture(scope="module")
+def expected(there: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
+    folder = tmp_path_factory.mktemp("cpu")
+    return digests(history_of(there, folder, workers=1, steps=STEPS, overrides=["--training.device=cpu"]))
+
+
 def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
-    there: Starter, failure: Path, tmp_path: Path
+    there: Starter, failure: Path, tmp_path: Path, expected: dict[int, str]
 ):
     """Two are lost behind a commit, before their state is sent: while NCCL forms, and while it is used."""
-    expected = digests(history_of(there, tmp_path / "cpu", workers=1, steps=STEPS, overrides=["--training.device=cpu"]))
     faults = [
         fault([0], "forward", 2, "flip"),
         fault([2], "backward", 3, "flip", target="weights"),
@@ -68,6 +76,39 @@ def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
     has_failed_first = any(event["step"] == 1 and "broke" in event["cause"] for event in recoveries)
     assert has_failed_first or any("the live state of shards [0] of step 1" in cause for cause in causes)
     assert any("units of the weights of step 2 are damaged" in cause for cause in causes)
+
+
+@pytest.mark.parametrize(
+    ("workers", "kept"), [(4, {1, 2, 3, 4, 7, 10}), pytest.param(1, {1, 2, 4, 10}, marks=pytest.mark.slow)]
+)
+def test_a_lack_of_memory_on_all_workers_is_named_and_costs_no_worker_and_no_step(
+    there: Starter, tmp_path: Path, expected: dict[int, str], workers: int, kept: set[int]
+):
+    """A snapshot's step only waits for room. At last no remedy helps, and the job ends with its last step saved."""
+    orders = "2:forward 3:weights 4:reduce 5:update 7:snapshot 8:gather 11:always"
+    overrides = [
+        f"--parallelism.stages={min(workers, 2)}",
+        "--elasticity.collectives=nccl",
+        "--elasticity.wait_for_workers_s=1",
+        "--checkpoint.save_last=true",
+    ]
+    options = {
+        "module": "support.scarce_memory",
+        "variables": {"SCARCE_MEMORY": orders, "FAILS_IN_NCCL": "/"},
+        "overrides": overrides,
+    }
+    with MiniJob(there, tmp_path, workers=workers, steps=STEPS, replace=False, **options) as job:
+        while job.running:
+            with contextlib.suppress(BenchError):
+                job.wait()
+        assert "as memory has run out again and again" in job.log()
+        assert "KeyError" not in job.log()
+    events = Follower(tmp_path).drain()
+    commits = [event for event in events if event["kind"] == Kind.STEP_COMMITTED]
+    assert {event["step"]: event["digest"] for event in commits} == {step: expected[step] for step in range(1, 11)}
+    assert len(commits) == 10 * workers
+    told = " ".join(event["message"] for event in events if event["kind"] == Kind.ERROR)
+    assert {*map(int, re.findall(r"has run out of memory on pretend.*?Step (\d+) is kept", told))} == kept
 
 
 @pytest.mark.slow

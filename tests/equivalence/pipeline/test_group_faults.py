@@ -198,6 +198,7 @@ def test_damaged_counts_of_tokens_become_no_sizes(there: Starter, tmp_path: Path
     assert any("arrived damaged" in event["message"] for event in events_of(tmp_path / "run", Kind.ERROR))
     assert any(recovery.lost == [3] for recovery in history.recovered)
     assert digests(history) == digests(on_cpu)
+    assert {commit.collectives for commit in history.commits} == {"nccl"}, "also in step 1, and in repeated ones"
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Which device a worker gets, which kernels it may use there, and what threads and failures leave behind."""
 
 import ctypes
+import errno
 import mmap
 import os
 import select
@@ -258,3 +259,22 @@ def test_memory_that_cuda_does_not_register_leaves_no_error_for_later_kernels(mo
     monkeypatch.setattr(torch, "zeros", kernel)
     assert device_copies.pinned(1 << 20, torch.float32, device=torch.device("cuda", 0)).sum() == 0
     torch.zeros(1, device="cuda")
+
+
+@pytest.mark.parametrize(
+    "allocate", [lambda size: torch.empty(size, dtype=torch.uint8), bytearray, lambda size: mmap.mmap(-1, size)]
+)
+def test_a_lack_of_host_memory_is_called_that_whoever_allocates(allocate):
+    with pytest.raises((RuntimeError, MemoryError, OSError)) as caught:
+        allocate(1 << 60)
+    device.explain_error(caught.value, device.CPU, "less")
+    assert caught.value.__notes__ == ["elaswave: the host has too little memory for this worker: less"]
+    assert not device.is_lack_of_memory(OSError(errno.ENOSPC, "out of memory cards"))
+
+
+def test_the_room_on_a_gpu_is_within_the_fraction_that_the_process_may_use(monkeypatch):
+    monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda _: (600, 1000))
+    monkeypatch.setattr(torch.accelerator, "memory_reserved", lambda _: 100)
+    for fraction, usable in (1.0, 700), (0.25, 250):
+        monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda _, fraction=fraction: fraction)
+        assert device.usable_memory(torch.device("cuda", 0)) == usable

@@ -416,6 +416,17 @@ def test_reconnects_count_for_a_limited_time(primary, leases, size):
     assert len(complain(primary, "wc").members) == size
 
 
+def test_members_may_interrupt_all_as_often_as_they_need_and_get_one_view_each_time(primary):
+    for relinks in range(1, RECONNECTS_MAX + 3):
+        before = primary.views[-1]
+        for name in "bc":
+            primary.hears(name, msg.Interrupt(epoch=before.epoch, why="no memory"))
+            primary.runs(TICK_S)
+        after = primary.views[-1]
+        assert (after.epoch, after.relinks, after.reason) == (before.epoch + 1, relinks, "no memory")
+        assert after.members == before.members
+
+
 def resuming(*names):
     """A job in which the witness decides; a name that is given twice has two workers."""
     primary = Primary(min_nodes=len(set(names)))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 import torch
 from torch import nn
 
+from elaswave.base.device import is_lack_of_memory
 from elaswave.base.grouping import grouped
 from elaswave.engines.pipeline.models.transformer import FLOAT32, FROZEN
 from elaswave.errors import ConfigError
@@ -45,9 +46,9 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[]
         keep_wide(names)
         try:
             return [tensor.dtype for tensor in outputs()]
-        except torch.OutOfMemoryError:  # it must not decide the bits
-            raise
-        except RuntimeError, ValueError, TypeError, AssertionError:
+        except (RuntimeError, ValueError, TypeError, AssertionError) as error:
+            if is_lack_of_memory(error):  # it must not decide the bits
+                raise
             return None
 
     with_all = dtypes_with(by_name)

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from elaswave.base.device import is_lack_of_memory
 from elaswave.base.patches import Patch
 from elaswave.core.liveness import SHAPES_MAX
 from elaswave.engines.pipeline.execution.modules import tensors_in
@@ -53,6 +54,8 @@ def check_compiler(device: torch.device) -> None:
     try:
         is_compiled = torch.compile(_probe, backend=BACKEND)(torch.zeros(2, device=device)).all()
     except RuntimeError as error:
+        if is_lack_of_memory(error):
+            raise
         why = f"torch can't compile here ({_cause_of(error)}); {NEEDS}, or leave this out"
         raise ConfigError(SETTING, True, why) from error
     if not is_compiled:

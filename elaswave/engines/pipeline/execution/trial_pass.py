@@ -25,6 +25,7 @@ from torch.autograd.function import BackwardCFunction
 from torch.nn.modules._functions import BackwardHookFunction
 from torch.utils._pytree import tree_leaves
 
+from elaswave.base.device import is_lack_of_memory
 from elaswave.base.heap import live_instances
 from elaswave.engines.pipeline.execution import modules
 from elaswave.engines.pipeline.execution.attributes import SavedAttributes, agree
@@ -192,9 +193,9 @@ class TrialPass:
                 hooks.enter_context(parameter.register_post_accumulate_grad_hook(self._refuse_accumulation))
             try:
                 modules.backward(outputs, zeros, [*leaves, *parameters], modules.DeferredProducts())
-            except torch.OutOfMemoryError:
-                raise
             except RuntimeError as error:  # as from a reentrant checkpoint, for which torch names the remedy
+                if is_lack_of_memory(error):
+                    raise
                 _refuse(self._in_backward, f"its backward pass fails: {error}")
 
     def _note_layer(self, name: str, gradients: Gradients) -> None:

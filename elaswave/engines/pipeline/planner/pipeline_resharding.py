@@ -39,6 +39,9 @@ from elaswave.errors import ConfigError
 SHAPES_KEPT = 256
 BYTES_PER_PARAMETER = 16  # what `planner.layers_gib` counts on each worker that holds the layer
 
+StagePlace = tuple[tuple[float, ...], int]
+"""The numbers of members at a team's staffed stages, and which of these is meant: they decide its shard and passes."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryLimit:
@@ -46,12 +49,25 @@ class MemoryLimit:
 
     layer_bytes: tuple[int, ...] = ()
     limit_bytes: float = math.inf
+    stage_limits: frozendict[StagePlace, float] = frozendict()  # in place of `limit_bytes`
 
-    def holds(self, layers_by_stage: Iterable[Sequence[int]]) -> bool:
-        """Return whether the layers of every stage fit within the limit."""
-        return not self.layer_bytes or all(
-            sum(self.layer_bytes[layer] for layer in layers) <= self.limit_bytes for layers in layers_by_stage
-        )
+    def limits(self, sizes: Sequence[float]) -> list[float]:
+        """Return the limit of each stage of a team, given their numbers of members."""
+        return [self.stage_limits.get(place, self.limit_bytes) for place in places_of(sizes)]
+
+    def load(self, layers: Iterable[int]) -> int:
+        return sum(self.layer_bytes[layer] for layer in layers)
+
+    def holds(self, layers_by_stage: Sequence[Sequence[int]], sizes: Sequence[int] = ()) -> bool:
+        """Return whether the layers of every stage fit within the limit; `stage_limits` need the stages' `sizes`."""
+        limits = zip(layers_by_stage, self.limits(sizes or [1] * len(layers_by_stage)), strict=True)
+        return not self.layer_bytes or all(self.load(layers) <= limit for layers, limit in limits)
+
+
+def places_of(sizes: Sequence[float]) -> list[StagePlace]:
+    """Return the place of each stage in a team with so many members at each."""
+    staffed = tuple(filter(None, sizes))
+    return [(staffed, number) for number in accumulate(map(bool, sizes))]
 
 
 NO_MEMORY_LIMIT = MemoryLimit()
@@ -109,12 +125,12 @@ def cuts_of(
     # drains.
     delaying_passes = 1 if parallel.schedule is Schedule.SPLIT else 2
     delays = [delaying_passes * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
-    limit = memory_limit.limit_bytes / parallel.virtual_stages
+    limits = [limit / parallel.virtual_stages for limit in memory_limit.limits(capacities)] * parallel.virtual_stages
     bounds = cut(
         costs,
         chunks,
         memory=memory_limit.layer_bytes,
-        limit=limit,
+        limit=limits,
         delays=delays if kind is CutKind.BUBBLE_AWARE else (),
     )
     return (bounds,) * count
@@ -145,7 +161,7 @@ def fastest_cut_kind(
         except ConfigError:
             continue
         layers = layers_held_by_stages(cuts, len(sizes))
-        if all(layers) and memory_limit.holds(layers):  # a share below one layer may leave a stage without any
+        if all(layers) and memory_limit.holds(layers, sizes):  # a share below one layer may leave a stage without any
             tasks = route(cuts, stages, costs)
             candidates.append((end_of(tasks, stages, costs, parallel.schedule, parallel.virtual_stages), kind))
     return min(candidates) if count else (0.0, CutKind.WHOLE)
@@ -156,7 +172,7 @@ def cut(
     capacities: Sequence[float],
     *,
     memory: Sequence[float] = (),
-    limit: float = math.inf,
+    limit: float | Sequence[float] = math.inf,
     delays: Sequence[float] = (),
 ) -> tuple[int, ...]:
     """Partition the layers into stages, and return the bounds that minimise the maximum of delay + cost / capacity.
@@ -164,7 +180,7 @@ def cut(
     The result is exact, in O(P L^2) for P stages and L layers.
 
     Of equally good cuts, the one with the leftmost last bound is taken, then the leftmost bound before it, and so on. A
-    stage without capacity gets no layer. `limit` is how much of `memory`, the bytes of each layer, a stage may have;
+    stage without capacity gets no layer. `limit` is how much of `memory`, the bytes of each layer, each stage may have;
     `delays` has, per layer, that of a stage which begins with it.
     """
     _check_costs_and_capacities(costs, capacities)
@@ -177,16 +193,19 @@ def cut(
     width = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
     cost = cost_below[:, None] - cost_below
     size = memory_below[:, None] - memory_below
-    load = np.where((width >= (0 if may_be_empty else 1)) & (size <= limit), cost, np.inf)
+    limits = limit if isinstance(limit, Sequence) else [limit] * len(capacities)
+    load = np.where((width >= (0 if may_be_empty else 1)) & (size <= max(limits)), cost, np.inf)
     delay = np.zeros(len(bounds))
     delay[: len(delays)] = delays
     # Dynamic programming: `best_maximum[b]` is the best result for the first b layers on the stages so far.
     best_maximum = np.where(bounds == 0, 0.0, np.inf)
     maximum = np.empty_like(cost)
     starts_by_stage: list[np.ndarray] = []
-    for capacity in capacities:
+    for capacity, own_limit in zip(capacities, limits, strict=True):
         if capacity > 0:
             np.divide(load, capacity, out=maximum)
+            if own_limit < max(limits):
+                maximum[size > own_limit] = np.inf
             maximum += delay
             np.maximum(maximum, best_maximum, out=maximum)
             starts_by_stage.append(maximum.argmin(axis=1))
@@ -195,9 +214,9 @@ def cut(
             starts_by_stage.append(bounds)
     if not np.isfinite(best_maximum[-1]):
         why = f"the layers of {sum(memory):.0f} bytes fit in no cut; use more stages or bounds"
-        if max(memory) > limit:
+        if max(memory) > max(limits):
             why = f"layer {memory.index(max(memory))} of {max(memory):.0f} bytes fits in no stage"
-        raise ConfigError("limit", limit, why)
+        raise ConfigError("limit", max(limits), why)
     cuts = [num_layers]
     for starts in reversed(starts_by_stage):
         cuts.append(int(starts[cuts[-1]]))

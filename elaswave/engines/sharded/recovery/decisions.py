@@ -70,6 +70,7 @@ class Recovery(SnapshotComponent):
             self._unsharded_weights.adopt_changes()
             with as_shards():
                 self._reshard()
+            self._await_backend()
             self._unsharded_weights.after_restoring()
 
     def _reshard(self) -> None:
@@ -165,6 +166,15 @@ class Recovery(SnapshotComponent):
         _, first_unit = self._engine.registered.units[0]
         groups = self._engine.collectives.backend_groups()
         self._member.collective_backend.prepare(self._loop.workers.group, groups, first_unit.device)
+
+    def _await_backend(self) -> None:
+        """Let a job that needs NCCL wait for it now, as a script's collectives within a group can't. Collective."""
+        engine = self._engine
+        workers = self._loop.workers.group
+        device = engine.registered.units[0][1].device
+        has_mates = engine.grid.mp_size > 1
+        if device.type != "cpu" and (has_mates or workers.is_large) and not engine.has_incomplete_group:
+            self._member.collective_backend.choose(workers, engine.backend_groups(), device, has_mates=has_mates)
 
     def _drop_interrupted_work(self) -> None:
         """Drop the rechecks, gradient sums and asynchronous snapshot copy that a failure has interrupted.
