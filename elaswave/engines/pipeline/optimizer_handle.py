@@ -72,6 +72,7 @@ class OptimizerHandle:
             raise ConfigError("job.shard", "a second call", why)
         self._engine = engine
         self.model = model
+        self.schedules = list[ScheduledOptions]()
         given = _given_optimizers(make, schedule)
         model.stand_ins.given_optimizers = [optimizer for optimizer, _ in given]
         table = model.stage.layers.parameter_table
@@ -144,7 +145,9 @@ class OptimizerHandle:
         excluded = set(state_schema.group_scalars) - {"lr"}
         config = self._engine.member.config
         training = config.training
-        scheduled = ScheduledOptions(partial(tiny_optimizer, make, groups), schedule, _length(config), excluded)
+        make_tiny = partial(tiny_optimizer, make, groups)
+        scheduled = ScheduledOptions(make_tiny, schedule, _length(config), excluded, lambda: self._engine.member.step)
+        self.schedules.append(scheduled)
         if not (training.train_tokens and getattr(schedule, "func", None) is WarmupCosine):
             return scheduled.at
         at_tokens = lru_cache(STEPS_KEPT)(scheduled.at)

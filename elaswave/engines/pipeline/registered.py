@@ -10,6 +10,7 @@ from elaswave.engines.pipeline.build import MicroBatches
 from elaswave.engines.pipeline.data.course import Course
 from elaswave.engines.pipeline.execution.gradient_stand_ins import GradientStandIns
 from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.scheduled_options import ScheduledOptions
 from elaswave.state.zero.schema import UpdateRule
 
 
@@ -37,6 +38,7 @@ class RegisteredOptimizer(Protocol):
     """The part of an `OptimizerHandle` that is called from below."""
 
     rule: UpdateRule
+    schedules: list[ScheduledOptions]
     measures: Callable[[int], bool] | None
 
     @property

@@ -1,19 +1,29 @@
-"""Finds the options that a scheduler gives an optimizer's groups in any step."""
+"""Finds the options that a scheduler gives an optimizer's groups in any step.
 
+A scheduler of torch can only step on. So its state is noted now and then, and survivors, new workers and resumed runs
+go on from a recent one. Without such a state, it is run from step 1, which gives the same bits.
+"""
+
+import json
 from collections import deque
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from types import MethodType
 from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from elaswave.core.identity import digest_of, text_of
+from elaswave.engines.pipeline.scheduler_state import State, set_state, state_of
 from elaswave.errors import ConfigError
 from elaswave.state.zero.schema import Options, options_of
 
 STEPS_KEPT = 64  # steps whose options are remembered, as a recovery may go back by a few steps
 
 STEPS_TRIED = 1000  # before training begins, so that a schedule that ends too early is refused at once
+
+STEPS_BEHIND_MAX = 4 * STEPS_KEPT  # by which a state that is kept lies before the job's step
 
 
 class ScheduledOptions:
@@ -25,6 +35,7 @@ class ScheduledOptions:
         schedule: Callable[[torch.optim.Optimizer], Any],
         steps: int,
         excluded_options: Collection[str] = (),
+        job_step: Callable[[], int] = int,
     ) -> None:
         """Make the scheduler and try its first steps, so that one that ends too early is refused before training.
 
@@ -33,21 +44,29 @@ class ScheduledOptions:
             schedule: makes the scheduler for such an optimizer.
             steps: the number of steps of the training.
             excluded_options: entries of the parameter groups that are left out of the results.
+            job_step: returns the last committed step; a script may ask for the options of any other.
         """
         self._make = make
         self._schedule = schedule
         self._steps = steps
         self._excluded_options = excluded_options
+        self._job_step = job_step
+        self._states = dict[int, State]()  # by step
+        self._restart()
+        self._twin = self._scheduler
         self._restart()
         total = getattr(self._scheduler, "total_steps", None)
         if isinstance(total, int) and total + 1 < steps:  # the scheduler doesn't step after the last step
             raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}")
-        self.at(min(steps, STEPS_TRIED))
+        first_state = self._state()
+        tried = self.at(min(steps, STEPS_TRIED))
+        self._identity = digest_of([first_state, text_of(tried)])  # a resumed run may have another schedule
 
     def at(self, step: int) -> Options:
-        """Return the options of all groups in a step, running the scheduler from the start if they were forgotten."""
-        if step <= self._step - len(self._recent):
-            self._restart()
+        """Return the options of all groups in a step, running the scheduler from the nearest earlier state."""
+        is_forgotten = step <= self._step - len(self._recent)
+        if is_forgotten or (step > self._step + STEPS_KEPT and self._newest_state(step) > self._step):
+            self._go_to(self._newest_state(step))
         if hasattr(self._scheduler, "jump") and step > self._step + 1:  # then it needn't go through all steps before
             self._scheduler.jump(step - 1)
             self._step = step - 1
@@ -56,6 +75,45 @@ class ScheduledOptions:
             self._advance()
             self._recent.append(options_of(self._optimizer, self._excluded_options))
         return self._recent[step - self._step - 1]
+
+    def known_step(self, step: int) -> int:
+        """Return the step of the state that `state_for` gives, or 0 if there is none."""
+        return self._newest_state(step - STEPS_KEPT)
+
+    def state_for(self, step: int) -> str:
+        """Return a text from which another process soon gets the options around a step; empty if there is none."""
+        known = self.known_step(step)
+        return json.dumps([self._identity, known, self._states[known]]) if known else ""
+
+    def adopt(self, text: str) -> None:
+        """Take another process's `state_for`, unless that is of another schedule, or damaged."""
+        with suppress(ValueError, TypeError, RecursionError):
+            identity, step, state = json.loads(text)
+            if identity == self._identity and type(step) is int and step > 0 and state:
+                self._states[step] = state
+
+    def _newest_state(self, step: int) -> int:
+        return max((known for known in self._states if known <= step), default=0)
+
+    def _state(self) -> State:
+        """Return the scheduler's present state; None if it needs none, or if that can't be read."""
+        return None if hasattr(self._scheduler, "jump") else state_of(self._optimizer, self._scheduler, self._twin)
+
+    def _note_state(self) -> None:
+        """Keep the present state if the job may soon need it, and drop those that it has left behind."""
+        needed = range(self._job_step() - STEPS_BEHIND_MAX, self._job_step() + STEPS_KEPT + 1)
+        if self._step in needed and (state := self._state()):
+            self._states = {step: self._states[step] for step in self._states if step in needed} | {self._step: state}
+
+    def _go_to(self, step: int) -> None:
+        """Make a new scheduler with the state of a step; it begins with step 1 if it can't take that, or for 0."""
+        self._restart()
+        if step and set_state(self._optimizer, self._scheduler, self._twin, self._states[step]):
+            self._step = step
+            self._recent[0] = options_of(self._optimizer, self._excluded_options)
+        elif step:
+            self._states.clear()
+            self._restart()
 
     def _restart(self) -> None:
         """Go back to step 1 with a new tiny optimizer and scheduler, as a scheduler can't step backwards."""
@@ -81,6 +139,8 @@ class ScheduledOptions:
             why = f"fails after step {self._step} of training.steps = {self._steps}: {error}"
             raise self._refuse(why) from error
         self._step += 1
+        if self._step % STEPS_KEPT == 0:
+            self._note_state()
 
     def _refuse(self, why: str) -> ConfigError:
         return ConfigError("schedule", type(self._scheduler).__name__, why)

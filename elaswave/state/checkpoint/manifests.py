@@ -90,6 +90,7 @@ class Manifest:
         attempt: the name of the one save that all the checkpoint's files come from.
         rules: the revision of the formats and results of the release that wrote it; see `migrate`.
         attention: a pipeline's deterministic attention, such as FA3; empty for torch's own.
+        schedules: a recent state of each of a pipeline's schedulers, which saves running it from step 1.
         is_milestone: no run deletes it, whatever its own settings.
     """
 
@@ -108,6 +109,7 @@ class Manifest:
     model: Mapping[str, Any] = field(default_factory=dict)
     attempt: str = ""
     attention: str = ""
+    schedules: tuple[str, ...] = ()
     is_milestone: bool = False
     place: Place = Place()
     rules: int = migrate.REVISION
