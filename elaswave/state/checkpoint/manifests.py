@@ -89,6 +89,7 @@ class Manifest:
         model: config, source and adapters of a model of transformers that the script gave to `job.pipeline`.
         attempt: the name of the one save that all the checkpoint's files come from.
         rules: the revision of the formats and results of the release that wrote it; see `migrate`.
+        readers: the revision of that release's readers of data.
         attention: a pipeline's deterministic attention, such as FA3; empty for torch's own.
         schedules: a recent state of each of a pipeline's schedulers, which saves running it from step 1.
         is_milestone: no run deletes it, whatever its own settings.
@@ -113,6 +114,7 @@ class Manifest:
     is_milestone: bool = False
     place: Place = Place()
     rules: int = migrate.REVISION
+    readers: int = migrate.READERS
 
     @property
     def whole_shapes(self) -> dict[str, tuple[int, ...]]:
@@ -136,7 +138,10 @@ class Manifest:
 
     def has_data(self, identity: str, config: Config) -> bool:
         """Return whether a run with this config, whose data has this identity, goes on with the checkpoint's data."""
-        return self.has_corpus(identity, config) or self._has_plan(config.data.model_dump(mode="json"))
+        data = config.data.model_dump(mode="json")
+        # The resume then compares each source, and names the way on.
+        may_be_same = migrate.may_be_read_otherwise(self.readers, settings_in(self.config)["data"], data)
+        return self.has_corpus(identity, config) or self._has_plan(data) or may_be_same
 
     def _has_plan(self, data: Mapping[str, Any]) -> bool:
         """Return whether a config plans the same switches to the same paths.

@@ -33,6 +33,7 @@ lazy from elaswave.state import rng_resharding, states
 REVISION_KEY = "rules"  # in a manifest, a loop's state, and a position
 REVISION = 18
 REVISION_0_6 = 17
+READERS = 1  # the revision of the readers of texts and rows; raise it when the same files give other tokens
 FIRST_WITH_WORLD = 2  # earlier revisions showed scripts a world size of 1
 FIRST_WITH_SHARDS = 12  # in earlier ones, a framework's ranks took turns in all of a stream
 
@@ -79,6 +80,17 @@ def _name_corrected_files(values: Stored) -> None:
     was_legacy = data.get("legacy", True) and (data.get("tokenizer") or data.get("blend") or kinds & {*FILE_SOURCES})
     if values[REVISION_KEY] < REVISION and (was_legacy or "datasets" in kinds):  # the labels of rows have changed
         values["corpus_files"] = names_of_files(data)
+
+
+def _add_readers(values: Stored) -> None:
+    """Say that a manifest from before that entry is of the first readers."""
+    values.setdefault("readers", 0)
+
+
+def may_be_read_otherwise(readers: int, stored: Mapping[str, Any], data: Mapping[str, Any]) -> bool:
+    """Return whether the data's settings are the `stored` ones, and earlier readers may have made other tokens."""
+    kinds = {part.get("source") for task in (data, *data["switches"]) for part in (task, *task.get("blend", ()))}
+    return readers < READERS and bool(kinds & {*FILE_SOURCES}) and stored == data
 
 
 def names_of_files(data: Mapping[str, Any]) -> tuple[str, ...]:
@@ -136,6 +148,7 @@ REMOVED_SETTINGS = (("data", "legacy"), ("snapshot", "mode"))
 FORMER_DEFAULTS = {"training": {"denormals": "keep"}}
 MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (
     _add_revision,
+    _add_readers,
     _name_corrected_files,
     _add_place,
     _update_settings,

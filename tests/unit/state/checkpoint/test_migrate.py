@@ -71,6 +71,17 @@ def test_all_other_data_is_known_by_its_digest(config, written, tmp_path):
     assert not manifest.has_data("now", config)
 
 
+def test_auto_finds_a_run_of_earlier_readers_and_leaves_its_files_to_the_resume(tmp_path):
+    stored(tmp_path, ROWS)
+    values = json.loads((tmp_path / MANIFEST_FILE).read_text())
+    del values["readers"]
+    (tmp_path / MANIFEST_FILE).write_text(json.dumps(values))
+    manifest = read_manifest(tmp_path)
+    assert manifest.has_data("now", ROWS)
+    assert not manifest.has_corpus("now", ROWS)
+    assert not manifest.has_data("now", config_of("datasets", "here/other.jsonl"))
+
+
 @pytest.mark.parametrize("config", [None, [], {"data": 1}, {"data": {"source": "text"}}])
 def test_a_malformed_config_in_a_manifest_is_refused_in_words(config, tmp_path):
     (tmp_path / MANIFEST_FILE).write_text(json.dumps({"format": 1, "config": config}))
