@@ -9,10 +9,12 @@ Format: https://docs.pytorch.org/docs/stable/distributed.checkpoint.html
 
 import hashlib
 import json
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypedDict
 
@@ -59,8 +61,12 @@ def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str,
         tensors: the shard's flat tensors by kind: the master weights, and each kind of optimizer state.
     """
     shard_offset = 0
+    by_start = sorted(spans, key=itemgetter(1, 2))
     for first, last in ranges:
-        for name, start, stop in spans:
+        overlapping = slice(
+            bisect_right(by_start, first, key=itemgetter(2)), bisect_left(by_start, last, key=itemgetter(1))
+        )
+        for name, start, stop in by_start[overlapping]:
             low = max(first, start)
             high = min(last, stop)
             if low >= high:

@@ -149,9 +149,10 @@ class LayerTimer:
             shares = self._layer_seconds[kind][start:stop]
             if not all(share > 0 for share in shares):
                 shares = list(costs[start:stop])
+            total = sum(shares)
             for layer, share in zip(range(start, stop), shares, strict=True):
                 if layer in position:
-                    rows[position[layer]][kind] += seconds * share / sum(shares) * 1e9 / slowdown
+                    rows[position[layer]][kind] += seconds * share / total * 1e9 / slowdown
                     rows[position[layer]][PASSES] += work if kind == FORWARD else 0
         self._sums.clear()
         return [round(value) for row in rows for value in row]

@@ -55,15 +55,22 @@ class ParallelPlan:
         if odd := [heads for heads in _heads_of(model) if heads % degrees.tensor]:
             raise ConfigError("parallelism.tensor", degrees.tensor, f"must divide the model's {odd[0]} heads")
         self.styles = for_matrices | for_experts
-        self._patterns = {re.compile(re.escape(key).replace(r"\*", "[^.]*")): x for key, x in self.styles.items()}
+        self._order = {key: number for number, key in enumerate(self.styles)}
+        self._patterns = {key: re.compile(re.escape(key).replace(r"\*", "[^.]*")) for key in self.styles if "*" in key}
         self.style_of = cache(self._find_style)
 
     def _find_style(self, name: str) -> str:
         """Return the style of a module or weight, or an empty text; raise ConfigError for one that is unknown."""
-        style = next((style for pattern, style in self._patterns.items() if pattern.fullmatch(name)), "")
+        first_key = min(self._matching_keys(name), key=self._order.__getitem__, default=None)
+        style = "" if first_key is None else self.styles[first_key]
         if style and style not in STYLES:
             raise ConfigError("model", name, f"its plan has the style {style}; use one of {', '.join(sorted(STYLES))}")
         return style
+
+    def _matching_keys(self, name: str) -> list[str]:
+        """Return the keys of `styles` that name something. Plain ones are looked up, as each block has its own."""
+        plain = [name] if name in self.styles else []
+        return [*plain, *(key for key, pattern in self._patterns.items() if pattern.fullmatch(name))]
 
     def style_around(self, name: str) -> str:
         """Return the style of a weight, or else that of the nearest module around it that has one."""
@@ -79,9 +86,8 @@ class ParallelPlan:
         return Slice(dim, COLUMNS.get(style, 1), degree, position % degree, shape[dim])
 
     def unused_patterns(self, names: Sequence[str]) -> list[str]:
-        return [
-            key for key, regex in zip(self.styles, self._patterns, strict=True) if not any(map(regex.fullmatch, names))
-        ]
+        used = {key for name in names for key in self._matching_keys(name)}
+        return [key for key in self.styles if key not in used]
 
 
 def _completed(tp_plan: Mapping[str, str], model: CutLM) -> dict[str, str]:
