@@ -6,6 +6,7 @@ again from the same origin, so the bits are those of a resume that adds this swi
 
 import threading
 from concurrent.futures import Future, wait
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -23,6 +24,7 @@ from elaswave.engines.pipeline.data.place import resumed_course
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import ModelHandle
 from elaswave.errors import ConfigError
+from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Placed
 from elaswave.run.events import Severity
 from elaswave.run.telling import tell, tell_warning
@@ -80,13 +82,14 @@ class LaterData:
         self._open = first
         self._next: Future[OpenTasks] | None = None
         self._num_recorded = first.files.num_tasks
-        self._lines = list[str]()  # about the sources that are not recorded yet
+        self._lines = list[str]()  # about the sources that were opened for the next step
         self._reminder = Deadline(0.0)
         course = model.batches.course
         model.batches.course = plan_course(course.config, first.tasks, course.origin)
         model.evaluate_on(first.held_out)
         model.open_tasks = self.catch_up
         self.catch_up()
+        self._lines.clear()
 
     def catch_up(self, count: int = 0) -> None:
         """Open as many tasks as another member has, or by default all that the job has listed."""
@@ -107,6 +110,7 @@ class LaterData:
             self._engine.open_step.begin(self._engine.stage)  # restart the step's timer
         if member.index == 0:
             self._tell()
+        self._lines.clear()
         return True
 
     def _tell(self) -> None:
@@ -117,18 +121,9 @@ class LaterData:
             self._num_recorded = num_tasks
             course = self._model.batches.course
             step, sources = course.origin.step, course.sources()
-            message = "; ".join(self._lines) or "the data of a switch has come"
-            self._lines.clear()
-            tell(
-                recorder,
-                Placed,
-                step=step,
-                sources=sources,
-                checkpoint="",
-                run="",
-                message=message,
-                severity=Severity.INFO,
-            )
+            emit = partial(tell, recorder) if self._lines else recorder.emit
+            message, severity = "; ".join(self._lines), Severity.INFO if self._lines else None
+            emit(Placed, step=step, sources=sources, checkpoint="", run="", message=message, severity=severity)
         if num_tasks < len(self._open.tasks) and self._reminder.passed():
             self._reminder = Deadline(REMINDER_S)
             for line in missing_lines(self._member.config):
@@ -139,7 +134,8 @@ class LaterData:
 
         def open_next(future: Future[OpenTasks]) -> None:
             try:
-                future.set_result(self._open.with_next(self._lines.append))
+                with sandbox_hooks.active.outside_of_sandbox():  # which shows a newcomer the files of the job's start
+                    future.set_result(self._open.with_next(self._lines.append))
             except BaseException as error:
                 future.set_exception(error)
 

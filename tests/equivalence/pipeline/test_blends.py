@@ -1,4 +1,7 @@
-"""A ramp and later blends keep their bits through kills in the steps of the changes, also after a resume."""
+"""A ramp and later blends keep their bits through kills in the steps of the changes, also after a resume.
+
+Meanwhile the data of the switch is made, and a folder gets a shard that no replacement may read.
+"""
 
 from pathlib import Path
 
@@ -12,7 +15,7 @@ from elaswave.state.checkpoint.manifests import read_manifest
 PLAN = """
 [data]
 source = "tokens"
-blend = [{ path = "FOLDER/0.npy", weight = 6 }, { path = "FOLDER/1.npy", weight = 2 }]
+blend = [{ path = "FOLDER/0.npy", weight = 6 }, { path = "FOLDER/code", weight = 2 }]
 held_out = 3
 [[data.switches]]
 step = 5
@@ -25,9 +28,10 @@ RAMP = ("--training.rampup_batch_size=2,6,30", "--checkpoint.every_steps=2", "--
 
 @pytest.mark.slow
 def test_kills_in_the_steps_of_changes_keep_the_bits_of_one_worker(starter: Starter, folder: Path):
-    folder.mkdir()
-    for number in range(3):
-        np.save(folder / f"{number}.npy", np.random.default_rng(number).integers(256, size=4000, dtype=np.uint16))
+    for name in ("code", "coming/code"):
+        (folder / name).mkdir(parents=True)
+    for number, name in enumerate(("0", "code/1", "2", "coming/code/3")):
+        np.save(folder / f"{name}.npy", np.random.default_rng(number).integers(256, size=4000, dtype=np.uint16))
 
     def train(name: str, *settings: str, **options: object) -> dict[int, str]:
         config = TINY.format(steps=10) + PLAN.replace("FOLDER", str(folder))
@@ -38,7 +42,9 @@ def test_kills_in_the_steps_of_changes_keep_the_bits_of_one_worker(starter: Star
     # One rank is spared, as replacements may come too late to get the state.
     kills = fault([0], "vote", 5) + fault([1], "backward", 6) + fault([3], "gather", 8)
     resume = f"--checkpoint.resume={folder}/alone/checkpoints/step-00000002"
-    killed = train("killed", resume, "--parallelism.stages=2", workers=4, faults=kills)
+    (folder / "2.npy").rename(folder / "coming/2.npy")
+    later = "--run.callbacks=support.later_files:LaterFiles"
+    killed = train("killed", resume, later, "--parallelism.stages=2", workers=4, faults=kills)
     assert killed == {step: digest for step, digest in alone.items() if step > 2}
     place = read_manifest(folder / "killed/checkpoints/step-00000010").place
     assert [source.count for source in place.sources] == [6 + 32, 2, 32]

@@ -269,7 +269,8 @@ def split_data(
         opened: has the sources that are open already, and gets the others.
     """
     config = complete(config)
-    files = files or list_files(config, {})
+    files = files or list_files(config)
+    files.check_tokenizer()
     opened = {} if opened is None else opened
     present = with_tasks(config, files.num_tasks)
     tasks = tasks_of(present.data)

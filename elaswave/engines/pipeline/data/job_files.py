@@ -25,8 +25,11 @@ from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.training import Source, tasks_of
 from elaswave.engines.pipeline.data.course import STILL_MISSING
 from elaswave.engines.pipeline.data.files import TRAIN
+from elaswave.engines.pipeline.data.known_files import KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
 from elaswave.engines.pipeline.data.sources import check_untrained, file_sources, naming
+from elaswave.engines.pipeline.models.hub import TOKENIZER_FILE
+from elaswave.engines.pipeline.models.tokenizer import files_beside
 from elaswave.errors import ConfigError, DeadlineExceeded
 
 FILES_FOLDER = "files"  # in the run folder
@@ -41,6 +44,12 @@ class JobFiles:
 
     num_tasks: int
     listings: Mapping[str, Listing]
+    tokenizer: tuple[KnownFile, ...]
+
+    def check_tokenizer(self) -> None:
+        """Raise ConfigError if the tokenizer has changed, as data that is opened now would get other tokens."""
+        for file in self.tokenizer:
+            Reader(file, key="data.tokenizer").check()
 
 
 def key_of(config: Config, source: Source) -> str:
@@ -111,7 +120,8 @@ def job_files(config: Config, run_folder: Path | None, earlier: JobFiles | None 
 
 def list_path(config: Config, run_folder: Path, earlier: JobFiles | None) -> Path:
     """Return where `job_files` keeps a list. Nodes that have the data at other paths keep their own."""
-    paths = hashlib.sha256(ascii([key_of(config, source) for source in file_sources(config)]).encode())
+    keys = [key_of(config, source) for source in file_sources(config)]
+    paths = hashlib.sha256(ascii([config.data.tokenizer, *keys]).encode())
     return run_folder / FILES_FOLDER / f"{paths.hexdigest()[:16]}-{earlier.num_tasks if earlier else 0}.json"
 
 
@@ -128,11 +138,12 @@ def _list(config: Config, earlier: JobFiles | None) -> JobFiles:
     for source in missing_sources(config):
         if earlier and key_of(config, source) not in earlier.listings:
             raise ConfigError(source.key, source.path, STILL_MISSING)
-    return list_files(config, earlier.listings if earlier else {})
+    return list_files(config, earlier)
 
 
-def list_files(config: Config, listed: Mapping[str, Listing]) -> JobFiles:
-    """List the files of all sources of a config, but for those that are `listed`."""
+def list_files(config: Config, earlier: JobFiles | None = None) -> JobFiles:
+    """List the files of all sources of a config, but for those that were listed `earlier`."""
+    listed = earlier.listings if earlier else {}
     check_untrained(config)
     new = dict[str, Source]()
     for source in file_sources(config):
@@ -146,4 +157,15 @@ def list_files(config: Config, listed: Mapping[str, Listing]) -> JobFiles:
 
     with ThreadPoolExecutor(READING_THREADS) as threads:
         listings = dict(zip(new, threads.map(list_one, new.values()), strict=True))
-    return JobFiles(1 + len(config.data.switches), {**listed, **listings})
+    return JobFiles(
+        1 + len(config.data.switches), {**listed, **listings}, earlier.tokenizer if earlier else _tokenizer_of(config)
+    )
+
+
+def _tokenizer_of(config: Config) -> tuple[KnownFile, ...]:
+    """Digest the files of a local tokenizer. One on the Hub is known by its commit."""
+    path = Path(config.data.tokenizer)
+    path = path / TOKENIZER_FILE if config.data.tokenizer and path.is_dir() else path
+    if not (path.is_file() and os.access(path, os.R_OK)):  # its reader tells what is wrong
+        return ()
+    return tuple(know(file, WHOLE_BYTES) for file in (path, *files_beside(str(path))))

@@ -107,10 +107,21 @@ class Reader:
         file: has the stamp with which its contents were last found to be the known ones.
     """
 
-    def __init__(self, file: KnownFile, *, stays_open: bool = False, remedy: str = "put it back as it was") -> None:
-        """With `stays_open`, the file may be deleted or replaced at any time after the first read."""
+    def __init__(
+        self,
+        file: KnownFile,
+        *,
+        key: str = "data.path",
+        stays_open: bool = False,
+        remedy: str = "put it back as it was",
+    ) -> None:
+        """With `stays_open`, the file may be deleted or replaced at any time after the first read.
+
+        `key` and `remedy` are those of the error.
+        """
         self.file = file
         self._stays_open = stays_open
+        self._key = key
         self._remedy = remedy
         self._kept: _Descriptor | None = None
         self._attempt = 0
@@ -139,7 +150,7 @@ class Reader:
                 state, is_same, why = error.errno, False, f"cannot be read: {error.strerror}"
             deadline = deadline or Deadline(COPYING_S_MAX)
             if deadline.passed() or (state == earlier and not is_same):
-                self._error = ConfigError("data.path", self.file.name, f"{why}; {self._remedy}, and resume")
+                self._error = ConfigError(self._key, self.file.name, f"{why}; {self._remedy}, and resume")
             elif not is_same:
                 time.sleep(QUIET_S)
                 self._kept = None

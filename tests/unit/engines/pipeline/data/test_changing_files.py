@@ -193,6 +193,18 @@ def test_many_sources_read_the_tokenizer_once_are_hashed_once_and_print_a_few_li
     assert lines[-1].startswith("22 more such lines, the last: data.blend.29.path")
 
 
+def test_data_that_comes_later_is_not_read_with_another_tokenizer():
+    write_tokenizer(Path("model"))
+    switches = [{"step": 2, "source": "text", "path": "b.txt"}]
+    Path("a.txt").write_text("Rome " * 9)
+    tasks = worker(config_of("text", "a.txt", tokenizer="model/tokenizer.json", switches=switches))
+    Path("b.txt").write_text("Oslo " * 9)
+    assert (tasks.files.num_tasks, tasks.with_next(ignore).files.num_tasks) == (1, 2)
+    Path("model/tokenizer_config.json").write_text(json.dumps({"eos_token": "<|turn|>"}))
+    with pytest.raises(ConfigError, match=r"data\.tokenizer = 'model/tokenizer_config\.json': has changed"):
+        tasks.with_next(ignore)
+
+
 def test_a_damaged_list_of_files_is_not_trusted():
     np.save("a.npy", TOKENS[:9])
     config = config_of("tokens", "a.npy")
