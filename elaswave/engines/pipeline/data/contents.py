@@ -21,6 +21,8 @@ def digest_of(tokens: np.ndarray | FileArray | Shards) -> str:
 
     Of shards, it covers the length of each, blocks of those that a start opens, and the start of their masks.
     """
+    if isinstance(tokens, Shards) and tokens.digest:
+        return tokens.digest
     parts = tokens.probed() if isinstance(tokens, Shards) else [tokens]
     digest = hashlib.sha256(str(tokens.lengths).encode() if isinstance(tokens, Shards) and len(parts) > 1 else b"")
     for part in parts:

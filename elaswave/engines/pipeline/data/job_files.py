@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import chain
 from pathlib import Path
 
@@ -23,11 +23,13 @@ from elaswave.base.files import write_file
 from elaswave.base.spelling import did_you_mean
 from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.training import Source, tasks_of
+from elaswave.engines.pipeline.data.contents import digest_of
 from elaswave.engines.pipeline.data.course import STILL_MISSING
 from elaswave.engines.pipeline.data.files import TRAIN
 from elaswave.engines.pipeline.data.known_files import KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
 from elaswave.engines.pipeline.data.sources import check_untrained, file_sources, naming
+from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.models.hub import TOKENIZER_FILE
 from elaswave.engines.pipeline.models.tokenizer import files_beside
 from elaswave.errors import ConfigError, DeadlineExceeded
@@ -153,7 +155,11 @@ def list_files(config: Config, earlier: JobFiles | None = None) -> JobFiles:
     def list_one(source: Source) -> Listing:
         with naming(source):
             path = path_or_bundled(source.path)
-            return listing_of(source.kind, path, _split_of(config, source), WHOLE_BYTES // len(new))
+            listing = listing_of(source.kind, path, _split_of(config, source), WHOLE_BYTES // len(new))
+        if source.kind == "tokens" and not source.is_held_out:  # one worker reads these megabytes for all
+            with suppress(ValueError, OSError):  # told when the source is opened
+                return replace(listing, digest=digest_of(Shards(listing, config.data.dtype)))
+        return listing
 
     with ThreadPoolExecutor(READING_THREADS) as threads:
         listings = dict(zip(new, threads.map(list_one, new.values()), strict=True))

@@ -25,11 +25,13 @@ class Listing:
     Attributes:
         masks: by the name of a file of tokens, the one that says which of them are targets.
         notes: what the user is to be told of the choice of these files.
+        digest: that of its tokens, if it is known without reading them again.
     """
 
     files: tuple[KnownFile, ...]
     masks: Mapping[str, KnownFile] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    digest: str = ""
 
 
 def listing_of(source: str, path: Path, split: str, whole_bytes: int = 0) -> Listing:

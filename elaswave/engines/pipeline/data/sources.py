@@ -23,6 +23,7 @@ from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokeniz
 from elaswave.errors import ConfigError
 
 SCAN_TOKENS = 1 << 22  # tokens to check before the run; the others are checked when they are used
+SCANNED_SOURCES = 16  # a larger blend shares the tokens of so many
 
 
 def uses_model_tokenizer(config: Config) -> bool:
@@ -55,6 +56,7 @@ def open_source(config: Config, source: Source, tell: Tell = ignore, listing: Li
     path = path_or_bundled(source.path or source.kind)
     split = data.held_out_split if source.is_held_out else TRAIN
     length = config.model.sequence_length
+    scan = SCAN_TOKENS * SCANNED_SOURCES // max(SCANNED_SOURCES, len(data.blend))
     with naming(source):
         tokens, files = open_tokens(
             source.kind, path, data, split=split, listing=listing, model_folder=_folder_of(config), tell=tell_of_source
@@ -68,12 +70,12 @@ def open_source(config: Config, source: Source, tell: Tell = ignore, listing: Li
             why = f"{source.path} has packed rows, by position_ids or seq_lengths; only 'transformers' keeps them apart"
             raise ConfigError("model.name", config.model.name, why)
         samples = tokens.num_samples
-        check_vocabulary(tokens.pairs[:SCAN_TOKENS, 0], config.model.vocabulary)
+        check_vocabulary(tokens.pairs[:scan, 0], config.model.vocabulary)
         size = f"{len(tokens.index)} rows to train on" + f", packed into {samples} samples" * data.document_masking
     else:
         samples = num_samples(len(tokens), length)
         parts = tokens.probed() if isinstance(tokens, Shards) else [tokens]
-        scanned = [part[: SCAN_TOKENS // len(parts)] for part in parts]
+        scanned = [part[: (SCAN_TOKENS if data.document_masking else scan) // len(parts)] for part in parts]
         for part in scanned:
             check_vocabulary(part, config.model.vocabulary)
         if data.document_masking and source.kind in ("datasets", "tokens"):  # a text has its end by construction

@@ -56,11 +56,13 @@ class Shards:
     Attributes:
         lengths: the number of tokens in each file.
         masks: of each file, the one that says which tokens are targets; empty if all are.
+        digest: that of the listing; empty if it has none.
     """
 
     def __init__(self, listing: Listing, dtype: str) -> None:
         """Find the files' lengths, opening only a few; `dtype` is `data.dtype`."""
         files = [file for file in listing.files if file.size]
+        self.digest = listing.digest
         self._dtype = dtype
         if not files:
             raise ValueError("it is empty")

@@ -11,7 +11,7 @@ from support.models.corpora import config_of, stream_of, write_rows, write_token
 
 from elaswave.config import from_mapping
 from elaswave.engines.pipeline.data import dataset, job_files, known_files
-from elaswave.engines.pipeline.data.contents import changed_files
+from elaswave.engines.pipeline.data.contents import changed_files, digest_of
 from elaswave.engines.pipeline.data.dataset import build_dataset, tasks_in
 from elaswave.engines.pipeline.data.files import ignore
 from elaswave.engines.pipeline.later_data import OpenTasks
@@ -183,7 +183,7 @@ def test_many_sources_read_the_tokenizer_once_are_hashed_once_and_print_a_few_li
     switches = [{"step": step, "source": "datasets", "blend": blend} for step in (2, 3)]
     data = {"source": "datasets", "tokenizer": "model/tokenizer.json", "blend": blend, "switches": switches}
     reads, hashed, lines = [], [], []
-    read_text, digest_of = tokenizer.read_text, dataset.digest_of
+    read_text = tokenizer.read_text
     monkeypatch.setattr(tokenizer, "read_text", lambda file: reads.append(file.name) or read_text(file))
     monkeypatch.setattr(dataset, "digest_of", lambda tokens: hashed.append(tokens) or digest_of(tokens))
     tasks = worker(from_mapping({"model": {"sequence_length": 4, "vocabulary": 300}, "data": data}), lines.append)
@@ -191,6 +191,16 @@ def test_many_sources_read_the_tokenizer_once_are_hashed_once_and_print_a_few_li
     assert len(tasks_in(tasks.dataset)) == 3
     assert (reads.count("tokenizer.json"), len(hashed), len(lines)) == (1, 30, 9)
     assert lines[-1].startswith("22 more such lines, the last: data.blend.29.path")
+
+
+def test_only_the_first_worker_reads_the_tokens_that_identify_a_source(monkeypatch):
+    np.save("a.npy", TOKENS)
+    config = config_of("tokens", "a.npy")
+    identity = digest_of(TOKENS)
+    assert worker(config).dataset.identity() == identity
+    data = worker(config).dataset
+    monkeypatch.setattr(known_files.Reader, "read", None)
+    assert data.identity() == identity
 
 
 def test_data_that_comes_later_is_not_read_with_another_tokenizer():
