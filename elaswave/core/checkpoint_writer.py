@@ -1,12 +1,13 @@
 """Writes one series of checkpoints, and agrees with the other members on the fate of each.
 
 A failed write costs that checkpoint, never the training. If a worker's failure has cost one, the next step is saved.
+A write may take any time while it makes progress, so the timeouts here limit only how long it makes none.
 """
 
 import os
-import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -20,16 +21,30 @@ from elaswave.run.event_fields import UNSAVED, Checkpoint
 from elaswave.run.events import Recorder
 from elaswave.run.telling import tell_error, tell_warning
 from elaswave.state.checkpoint import storage
-from elaswave.state.checkpoint.folders import Outcome, UnseenPart
+from elaswave.state.checkpoint.folders import Outcome, UnseenPart, WrittenPart
+from elaswave.state.checkpoint.progress import Writing
 
 STILL_WRITING = "the one before is still being written"
 OPEN_MAX = 4  # checkpoints that may wait for their parts to reach the worker that publishes them
 PROBLEM_MAX = 500  # characters
 FINISH_POLL_S = 1.0
+IDLE_ROUNDS_MAX = 2  # a checkpoint whose parts are written begins to be published within one round
 
 OnComplete = Callable[[Outcome, float], object]
 """A callback for the worker that has published a checkpoint; it gets the outcome, and the seconds since that worker
 began to write its part."""
+
+
+class Patience(NamedTuple):
+    """How a worker waits for its writes.
+
+    Attributes:
+        quiet_max_s: a write that makes no progress for so long is given up.
+        on_wait: called every second with the time since its last call, to keep others from ending this worker.
+    """
+
+    quiet_max_s: float
+    on_wait: Callable[[float], None]
 
 
 class Save(NamedTuple):
@@ -47,9 +62,10 @@ class CheckpointWriter:
         due_step: the step that is saved in place of a lost checkpoint; the same on all members.
     """
 
-    def __init__(self, recorder: Recorder, *, is_silent: bool = False) -> None:
+    def __init__(self, recorder: Recorder, patience: Patience, *, is_silent: bool = False) -> None:
         """Create a writer; with `is_silent`, failures aren't printed, as the caller raises them."""
         self._recorder = recorder
+        self.patience = patience
         self._is_silent = is_silent
         self.started_step = -1
         self.saved_step = 0
@@ -60,7 +76,10 @@ class CheckpointWriter:
         self._parts: dict[int, tuple[Save, Outcome]] = {}
         self._pending_step = 0  # the step whose checkpoint is under way; 0 for none
         self._interrupted_step = 0
-        self._interruption = ""  # what the user is told when the next step is saved
+        self._interruption: tuple[int, str] | None = None  # the lost step, and what the user is told of it
+        self._written: WrittenPart | None = None  # this worker's newest part
+        self._has_stalled = False  # a write of this worker was given up
+        self._waits_for_mounts = True  # parts of other nodes that aren't seen at once may still appear
         self._failure = 0, ""  # the step of the newest checkpoint that has failed, and what the user was told
 
     def set_saved_step(self, step: int) -> None:
@@ -69,13 +88,34 @@ class CheckpointWriter:
 
     # -- this worker's part ----------------------------------------------------------------------------------------
 
-    def write_now(self, step: int, write: Callable[[], Outcome], on_complete: OnComplete = lambda *_: None) -> None:
-        """Write this worker's part of a step's checkpoint in this thread; a failed write is recorded, not raised.
+    def write_now(self, step: int, write: Callable[[], Outcome], on_complete: OnComplete = lambda *_: None) -> Outcome:
+        """Write this worker's part of a step's checkpoint and wait for that; a failed write is recorded, not raised.
 
         `on_complete` is called if this worker publishes the checkpoint, at once or when all parts are written.
         """
         save = Save(step, on_complete, SYSTEM.monotonic())
-        self._note(save, self._outcome_of(save, write))
+        try:
+            outcome = self.watch(partial(self._outcome_of, save, write))
+        except TimeoutError as stall:
+            outcome = Outcome(step=step, problem=str(stall))
+        self._note(save, outcome)
+        return outcome
+
+    def watch[Result](self, write: Callable[[], Result]) -> Result:
+        """Call `write` in a thread, and wait while it makes progress; raise its error, or TimeoutError if it stalls."""
+        writing = Writing(write)
+        while writing.is_moving(self.patience.quiet_max_s):
+            self._wait_a_moment(writing)
+        if writing.is_alive():
+            writing.is_abandoned = self._has_stalled = True
+            raise TimeoutError(_stalled(self.patience.quiet_max_s))
+        return writing.result()
+
+    def _wait_a_moment(self, writing: Writing[Any]) -> None:
+        began_s = SYSTEM.monotonic()
+        writing.join(min(FINISH_POLL_S, self.patience.quiet_max_s))
+        if writing.is_alive():
+            self.patience.on_wait(SYSTEM.monotonic() - began_s)
 
     def write_in_background(
         self, step: int, write: Callable[[], Outcome], on_complete: OnComplete = lambda *_: None
@@ -94,7 +134,7 @@ class CheckpointWriter:
 
     def note_problem(self, step: int, problem: str = STILL_WRITING) -> None:
         """Record that this worker can't write its part of this step's checkpoint, and why."""
-        self.write_now(step, partial(Outcome, step=step, problem=problem))
+        self._note(Save(step, lambda *_: None, 0.0), Outcome(step=step, problem=problem))
 
     @property
     def is_writing(self) -> bool:
@@ -102,10 +142,24 @@ class CheckpointWriter:
         num_open = sum(outcome.part is not None for _, outcome in self._parts.values())
         return self._writer.is_running or num_open >= OPEN_MAX
 
-    def wait(self, timeout_s: float) -> None:
-        deadline = Deadline(timeout_s)
-        self._writer.wait(deadline.left_s())
-        self._publisher.wait(deadline.left_s())
+    def wait(self, timeout_s: float | None = None) -> None:
+        """Wait until the writes in the background have ended, or have made no progress for `timeout_s`."""
+        while (writing := self._moving(timeout_s)) is not None:
+            self._wait_a_moment(writing)
+
+    def _moving(self, timeout_s: float | None) -> Writing[Outcome] | None:
+        """Return a write in the background that has made progress within `timeout_s`, if there is one."""
+        quiet_max_s = self.patience.quiet_max_s if timeout_s is None else timeout_s
+        writings = (job.writing for job in (self._writer, self._publisher))
+        return next((writing for writing in writings if writing and writing.is_moving(quiet_max_s)), None)
+
+    def abandon_writes(self) -> None:
+        """Give up the writes that still run in the background, so that this worker can begin another."""
+        self.poll()
+        for job in (self._writer, self._publisher):
+            if job.writing is not None:
+                job.writing.is_abandoned = self._has_stalled = True
+                job.save = job.writing = None
 
     def poll(self) -> None:
         """Record the outcomes of the writes and publications that have ended in the background."""
@@ -124,6 +178,7 @@ class CheckpointWriter:
                 tell_warning(self._recorder, message)
         elif outcome.part is not None or outcome.problem is not None:
             self._parts[save.step] = save, outcome
+            self._written = outcome.part or self._written
 
     def _outcome_of(self, save: Save, write: Callable[[], Outcome]) -> Outcome:
         """Call `write`, and `on_complete` if it has published the checkpoint; turn an error into a failed outcome.
@@ -134,6 +189,7 @@ class CheckpointWriter:
         try:
             outcome = write()
             if outcome.path is not None:
+                self.saved_step = max(self.saved_step, outcome.step)  # also if deleting older ones stalls
                 save.on_complete(outcome, SYSTEM.monotonic() - save.started_s)
         except PeerLost, Fenced:
             raise
@@ -147,9 +203,10 @@ class CheckpointWriter:
         """Record that the members are about to save this step. Members that write nothing call this, too."""
         self._pending_step = step
         self._interrupted_step = 0
-        if self._interruption:
-            tell_warning(self._recorder, self._interruption)
-            self._interruption = ""
+        if self._interruption is not None:
+            lost_step, message = self._interruption
+            tell_warning(self._recorder, message, reason=UNSAVED, step=lost_step)
+            self._interruption = None
 
     def note_failure(self) -> None:
         """Record that a member has failed, which may have interrupted the pending checkpoint."""
@@ -196,25 +253,34 @@ class CheckpointWriter:
         lost_step = fates.lost_step
         self.due_step = step if lost_step else None
         message = f"a failure has interrupted the checkpoint of step {lost_step}; step {step} is saved in its place"
-        self._interruption = message if 0 < lost_step < step and informs_user else ""
+        self._interruption = (lost_step, message) if 0 < lost_step < step and informs_user else None
 
-    def finish_saves(self, group: Group, timeout_s: float) -> bool:
-        """Wait until each pending checkpoint is complete or has failed; return False after `timeout_s`. Collective."""
-        deadline = Deadline(timeout_s)
+    def finish_saves(self, group: Group, timeout_s: float | None = None) -> bool:
+        """Wait until each pending checkpoint is complete or has failed. Collective.
+
+        Returns False once no member's write has made progress for `timeout_s`.
+        """
         informs_user = group.rank == 0
+        idle_rounds = 0
         while True:
-            self.wait(FINISH_POLL_S)
-            reports, are_late = zip(*gather_json(group, [self.save_report(), deadline.passed()]), strict=True)
+            if (writing := self._moving(timeout_s)) is not None:
+                self._wait_a_moment(writing)
+            began_s = SYSTEM.monotonic()
+            reports, are_moving = zip(*gather_json(group, [self.save_report(), writing is not None]), strict=True)
+            if any(are_moving):  # the launcher of a worker that waits for the others must wait, too
+                self.patience.on_wait(SYSTEM.monotonic() - began_s)
+            idle_rounds = 0 if any(are_moving) else idle_rounds + 1
             fates = self._follow(decide(reports), informs_user=informs_user)
             if fates.lost_step > self._failure[0]:  # newer than the last failed one; no later step may replace it
                 self._failure = fates.lost_step, _not_written(fates.lost_step, "a worker has failed meanwhile")
             if fates.are_finished:
                 return True
-            if any(are_late):
+            if idle_rounds > IDLE_ROUNDS_MAX:
                 parts = [PartReport(*part) for report in reports for part in SaveReport(*report).parts]
                 # Report only the first part that is unfinished.
-                for part in [part for part in parts if part.state in (PartState.WRITING, PartState.COMPLETING)][:1]:
-                    why = f"{part.worker}: it is still being written after {timeout_s:g} s"
+                running = [part for part in parts if part.state in (PartState.WRITING, PartState.COMPLETING)]
+                for part in [part for part in running if part.step != self.saved_step][:1]:
+                    why = f"{part.worker}: {_stalled(timeout_s or self.patience.quiet_max_s)}"
                     self._fail(part.step, why, informs_user=informs_user)
                 return False
 
@@ -239,7 +305,7 @@ class CheckpointWriter:
     def _complete(self, written: Outcome, parts: Sequence[PartReport]) -> Outcome:
         """Publish a checkpoint whose parts are all written, waiting for a slow mount to show them here."""
         assert written.part is not None
-        deadline = Deadline(storage.VISIBLE_S)
+        deadline = Deadline(storage.VISIBLE_S * self._waits_for_mounts)
         while self.saved_step < written.step:  # a later checkpoint deletes these parts
             try:
                 return written.part.complete()
@@ -261,23 +327,25 @@ class CheckpointWriter:
         step, message = self._failure
         return message if step > self.saved_step else ""
 
-    def tell_own_problems(self) -> None:
-        """Tell the user of this worker's failed writes, when it ends with an error and can't agree with the others."""
-        for step, why in decide([self.save_report()]).failed.items():
+    def tell_own_problems(self) -> bool:
+        """Tell the user of this worker's failed writes, when it ends with an error and can't agree with the others.
+
+        Returns whether there were any.
+        """
+        failed = decide([self.save_report()]).failed
+        for step, why in failed.items():
             self._fail(step, why, informs_user=True)
             del self._parts[step]
+        return bool(failed)
 
     def _fail(self, step: int, why: str, *, informs_user: bool) -> None:
         """Record that a step's checkpoint has failed; with `informs_user`, say so, unless that was just done."""
         failure = step, _not_written(step, why)
         if informs_user and failure != self._failure and not self._is_silent:
-            self._tell_failure(failure[1])
+            tell_error(self._recorder, failure[1], reason=UNSAVED, step=step)
         # `_failure` keeps the step and the message of the newest failed checkpoint.
         if step >= self._failure[0]:
             self._failure = failure
-
-    def _tell_failure(self, message: str) -> None:
-        tell_error(self._recorder, message, reason=UNSAVED)
 
 
 @dataclass
@@ -285,35 +353,29 @@ class _Job:
     """A thread for one save at a time. `save` stays set until its outcome is taken."""
 
     save: Save | None = None
-    _thread: threading.Thread | None = None
-    _outcome: Outcome | None = None
+    writing: Writing[Outcome] | None = None
 
     def start(self, save: Save, work: Callable[[], Outcome]) -> None:
-        """Write a checkpoint in a background thread, and keep the outcome of `work` for the caller to collect."""
-
-        def run() -> None:
-            self._outcome = work()
-
         self.save = save
-        self._thread = threading.Thread(target=run, name="checkpoint", daemon=True)
-        self._thread.start()
+        self.writing = Writing(work)
 
     @property
     def is_running(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
-
-    def wait(self, timeout_s: float) -> None:
-        if self._thread is not None:
-            self._thread.join(timeout_s)
+        return self.writing is not None and self.writing.is_alive()
 
     def take(self) -> tuple[Save, Outcome] | None:
         """Return the finished save and its outcome, once; None while it runs, or if there is none."""
-        if self.save is None or self.is_running:
+        if self.save is None or self.writing is None or self.is_running:
             return None
-        # A thread that has raised leaves no outcome; an empty one stands for it.
-        ended = self.save, self._outcome or Outcome(step=self.save.step)
-        self.save = self._outcome = None
-        return ended
+        save, writing = self.save, self.writing
+        self.save = self.writing = None
+        with suppress(PeerLost, Fenced):  # the next wait for the others raises it again
+            return save, writing.result()
+        return save, Outcome(step=save.step)
+
+
+def _stalled(quiet_s: float) -> str:
+    return f"the storage has taken nothing for {quiet_s:g} s"
 
 
 def _not_written(step: int, why: str) -> str:

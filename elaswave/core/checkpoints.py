@@ -10,21 +10,23 @@ Further trainings of one script use the subfolders `training-2/`, `training-3/` 
 
 A folder holds one line of checkpoints: a run may write there only if the folder is empty, or if it goes on from the
 newest one. Without `checkpoint.every_steps`, the one step that is saved goes to `last/` in the run folder.
+A last checkpoint that fails is tried again, and then in `other_places`.
 """
 
 import contextlib
 import os
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json
 from elaswave.config import Config
-from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
+from elaswave.core.checkpoint_writer import CheckpointWriter, Patience
 from elaswave.core.identity import former_script_digests, script_digest, versions
 from elaswave.core.member_core import MemberCore
 from elaswave.core.same_training import optimizer_settings
@@ -35,15 +37,17 @@ from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Resumed
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.run_folder import first_run_folder, parent_of_runs, utc_stamp
-from elaswave.state.checkpoint import folders, pruning
+from elaswave.run.telling import tell_warning
+from elaswave.state.checkpoint import folders, other_places, pruning
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, changed_code, read_manifest
-from elaswave.state.checkpoint.remote import StoreError
 
 OWN_NAMES = ("step-", "training-", ".")
 """Name prefixes of the job's own files in its folder, where the script may save, too. Restarted workers must find
 them."""
+
+RETRY_AFTER_S = 1.0  # between the two tries of a last checkpoint in its own folder
 
 NOT_SHARED = "workers find different checkpoints; put checkpoint.folder on storage that all hosts share"
 
@@ -67,6 +71,7 @@ class Checkpoints(CheckpointWriter):
         of_script: the checkpoints that the script's framework asks for, in its own places.
         origin: the checkpoint that the run has resumed from.
         origin_step: the step of that checkpoint, which its name need not tell; 0 without one.
+        tried_step: the step that `write_last` has tried to save, in all places.
         script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
         keeps_only_last: checkpoints are off, but the step at which the job ends is saved.
@@ -75,7 +80,8 @@ class Checkpoints(CheckpointWriter):
 
     def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder) -> None:
         """Set up a worker's checkpointing: choose the job's checkpoint folder, and name the run that writes there."""
-        super().__init__(recorder)
+        super().__init__(recorder, Patience(config.elasticity.collective_timeout_s / 2, self._on_wait))
+        self._show_progress: Callable[[], None] = lambda: None
         self._config = config.checkpoint
         self._run_folder = run_folder
         now_s = SYSTEM.wall()
@@ -92,11 +98,16 @@ class Checkpoints(CheckpointWriter):
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False
-        prune = partial(pruning.prune, stays=self._is_spared)
+        prune = partial(pruning.prune, stays=self._is_spared, milestones=set())
         self.format = Format(folders.newest_of_run, prune, _code_in_manifest, has_manifests=True)
-        self.of_script = CheckpointWriter(recorder)
+        self.of_script = CheckpointWriter(recorder, self.patience)
         self.origin: Path | None = None
         self.origin_step = 0
+        self.tried_step = 0
+        self._known_step = 0  # the `stored_step` of other members
+        self._other_folder: Path | None = None  # where the last step is, as its own folder has failed
+        self._whereabouts = ""  # what the user was told of a last checkpoint that is not in its own folder
+        self._first_failure = ""
         self.script_advice = ""
         self._needed_settings = dict[str, str]()
         self.stop_estimate = StopEstimate(config.elasticity, first_run_folder())
@@ -109,6 +120,23 @@ class Checkpoints(CheckpointWriter):
         self._recorder.track(Kind.CHECKPOINT, step=step, path=str(folder), run=run)
         if run != self.run:  # otherwise it has only gone back
             self._recorder.emit(Resumed, step=step, path=str(folder))
+
+    @property
+    def stored_step(self) -> int:
+        """The step of the newest checkpoint that the run has written, or has resumed from."""
+        return max(self.saved_step, self.origin_step, self._known_step)
+
+    def learn_stored_step(self, step: int) -> None:
+        """Take the `stored_step` of other members, which a new one can't know."""
+        self._known_step = step
+
+    def call_while_waiting(self, show_progress: Callable[[], None]) -> None:
+        """Have a function called every second in which this worker waits for a write."""
+        self._show_progress = show_progress
+
+    def _on_wait(self, seconds: float) -> None:
+        self.stop_estimate.note_writing(seconds)
+        self._show_progress()
 
     def note_structure(self, digest: str) -> None:
         """Record the structure that the model has before its training, if the engine knows it."""
@@ -158,10 +186,12 @@ class Checkpoints(CheckpointWriter):
     def is_milestone(self, step: int) -> bool:
         """Return whether this step's checkpoint is kept for ever: by the interval, or in place of one that was lost."""
         interval = self._config.save_retain_interval
-        last_saved = min(step - 1, max(self.saved_step, self.origin_step))
+        last_saved = min(step - 1, self.stored_step)
         return interval > 0 and step // interval > last_saved // interval
 
     def note_commit(self, step: int) -> None:
+        self._other_folder = None
+        self._whereabouts = ""
         if self.is_due(step):
             self.note_saving(step)
 
@@ -169,24 +199,21 @@ class Checkpoints(CheckpointWriter):
         super().note_failure()
         self.of_script.note_failure()
 
-    def finish_all_saves(self, group: Group, timeout_s: float) -> bool:
+    def finish_all_saves(self, group: Group, timeout_s: float | None = None) -> bool:
         """Wait until the job's and the script's checkpoints are complete or have failed; see `finish_saves`."""
         return all([self.finish_saves(group, timeout_s), self.of_script.finish_saves(group, timeout_s)])
 
-    def is_unsaved(self, step: int, group: Group, timeout_s: float) -> bool:
-        """Wait for all earlier checkpoints, and return whether the last step is still to be written. Collective.
-
-        If they take too long, the last step is reported as failed instead.
-        """
-        if self.finish_all_saves(group, timeout_s):
-            return self.saves_at_end and step > self.saved_step
-        if self.saves_at_end and step > self.saved_step:
-            self._fail(step, STILL_WRITING, informs_user=group.rank == 0)
-        return False
+    def is_unsaved(self, step: int, group: Group) -> bool:
+        """Wait for all earlier checkpoints, and return whether the last step is still to be written. Collective."""
+        if not self.finish_all_saves(group):
+            self.abandon_writes()
+        return self.saves_at_end and step > self.saved_step
 
     @property
     def why_unsaved(self) -> str:
         """The message about a failed last checkpoint of the job or the script; empty if both are complete."""
+        if self._whereabouts:
+            return f"{self._first_failure}. {self._whereabouts}"
         return self.last_failure or self.of_script.last_failure
 
     def set_training(self, number: int) -> None:
@@ -196,6 +223,15 @@ class Checkpoints(CheckpointWriter):
     @property
     def folder(self) -> Path | None:
         """The checkpoint folder of the script's current training; None if the job has none."""
+        return self._other_folder or self._own_folder
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether `folder` is another place for the last checkpoint, as its own folder has failed."""
+        return self._other_folder is not None
+
+    @property
+    def _own_folder(self) -> Path | None:
         if self._job_folder is None or self._is_in_run_folder:  # each training has a run folder of its own
             return self._job_folder
         return folders.of_training(self._job_folder, self._training)
@@ -296,9 +332,9 @@ class Checkpoints(CheckpointWriter):
 
     # -- writing ---------------------------------------------------------------------------------------------------
 
-    def write(self, step: int, content: Content, spent_s: float = 0.0) -> None:
+    def write(self, step: int, content: Content, spent_s: float = 0.0) -> Outcome:
         """Write the checkpoint of a step synchronously; `spent_s`: how long the engine has worked on it before."""
-        self.write_now(step, partial(content, self.path_of(step)), partial(self._prune, spent_s))
+        return self.write_now(step, partial(content, self.path_of(step)), partial(self._prune, spent_s))
 
     def start_writing(self, step: int, content: Content) -> None:
         """Write the checkpoint of a step asynchronously; what `content` reads must not change meanwhile."""
@@ -312,6 +348,106 @@ class Checkpoints(CheckpointWriter):
         assert complete.path is not None
         self.stop_estimate.note_checkpoint(spent_s + writing_s)
         self.format.prune(complete.path, self._config.keep)
+
+    # -- the last one ----------------------------------------------------------------------------------------------
+
+    def write_last(
+        self, member: MemberCore, write: Callable[[], None], group: Group | None = None, *, is_shared: bool = True
+    ) -> None:
+        """Save the member's step, which no further one may follow. If that fails, try again, and then elsewhere.
+
+        Args:
+            write: writes this worker's part to `path_of` that step; with a group, it may only begin to.
+            group: all workers that call this together; None if an error ends them one by one.
+            is_shared: false if the nodes are known not to share the folder.
+        """
+        step = self.tried_step = member.step
+        self._other_folder = None
+        self._whereabouts = self._first_failure = ""
+        self._waits_for_mounts = is_shared
+
+        def gather(value: Any) -> list[Any]:
+            return [value] if group is None else gather_json(group, value)
+
+        for _ in self._tries(member, gather):
+            self._written = None
+            write()
+            if group is None:
+                has_failed = self.tell_own_problems() and self.saved_step < step
+            else:
+                if not self.finish_saves(group):
+                    self.abandon_writes()
+                has_failed = self.saved_step < step
+            self._first_failure = self._first_failure or self.last_failure
+            if not has_failed:
+                if self._other_folder is not None and self.saved_step == step:
+                    self._whereabouts = self._describe_other_place(step, gather(os.uname().nodename)[0])
+                break
+            if group is not None and self._complete_apart(gather):
+                break
+        self._waits_for_mounts = True
+        if self._whereabouts and (group is None or group.rank == 0):
+            tell_warning(self._recorder, self._whereabouts)
+
+    def _tries(self, member: MemberCore, gather: Callable[[Any], list[Any]]) -> Iterator[None]:
+        """Make `folder` each place in turn at which a last checkpoint is tried. Collective, after the first."""
+        own_folder = self._own_folder
+        assert own_folder is not None
+        yield
+        if not any(gather(self._has_stalled)):  # storage that stalls has had its time
+            time.sleep(RETRY_AFTER_S)
+            yield
+        self._other_folder = other_places.in_run_folder(own_folder, self._run_folder)
+        if self._other_folder is not None:
+            yield
+        temporary = None
+        try:
+            temporary = other_places.make_temporary(f"{member.client.newest_view.lineage}-{member.training_index}")
+        except OSError as error:
+            self._fail(member.step, str(error), informs_user=True)
+        if all(gather(temporary is not None)):
+            self._other_folder = temporary
+            self._waits_for_mounts = False
+            yield
+        self._other_folder = None
+        with contextlib.suppress(OSError):
+            if temporary is not None:
+                temporary.rmdir()
+
+    def _describe_other_place(self, step: int, host: str) -> str:
+        """Say where the last step is, and how to resume from there."""
+        path = self.path_of(step)
+        text = f"Step {step} is saved in {path} on {host} instead; keep it on lasting storage that all nodes see"
+        if self._training:  # it is found only in its own folder
+            return f"{text}. Move it into {self._own_folder}, and resume: {self.resume_command(path)}"
+        return f"{text}. To resume: {self.resume_command(path)}"
+
+    def _complete_apart(self, gather: Callable[[Any], list[Any]]) -> bool:
+        """Make a checkpoint of parts that are all written, but on disks that the nodes don't share. Collective.
+
+        It is whole once the user has copied them together. Returns False if parts are missing.
+        """
+        part = self._written
+        apart = part and part.apart
+        own_listings = []
+        with contextlib.suppress(OSError):
+            if part and apart:
+                own_listings = self.watch(lambda: [*map(apart.listing, (part.number, *part.further))])
+        listings = [listing for of_member in gather(own_listings) for listing in of_member]
+        is_complete = False
+        with contextlib.suppress(OSError, ValueError):
+            if part and apart and part.number == 0 and len(listings) == part.num_parts:
+                self.watch(partial(apart.complete, listings))
+                is_complete = True
+        rows = gather([is_complete, os.uname().nodename, apart and str(apart.folder)])
+        folder = next((folder for has_completed, _, folder in rows if has_completed), None)
+        if folder is not None:
+            places = ", ".join(dict.fromkeys(f"{host}:{place}/" for _, host, place in rows if place))
+            self._whereabouts = (
+                f"Its parts are saved in {places}. Copy them all into {folder} on every node, or into one folder that "
+                f"all nodes see and the command names. To resume: {self.resume_command(Path(folder), is_apart=True)}"
+            )
+        return folder is not None
 
     # -- older ones, to go back to ---------------------------------------------------------------------------------
 
@@ -341,6 +477,8 @@ class Checkpoints(CheckpointWriter):
         """
         if self.folder is None or not (self.format.has_manifests and (self.are_on or self._is_in_run_folder)):
             return
+        if self._whereabouts:  # parts on several nodes look unfinished
+            return
         with contextlib.suppress(OSError):
             folders.remove_unfinished(self.folder)
             if self._keeps_older and (newest := self.newest()) is not None:
@@ -358,6 +496,8 @@ class Checkpoints(CheckpointWriter):
         """Return the message for a job that has stopped after `step`: how to resume, or that it was not saved."""
         if not self.saves_at_end:
             return "Nothing was saved, as checkpoint.every_steps is 0 and checkpoint.save_last is off."
+        if self._whereabouts:
+            return self._whereabouts
         newest = self.newest() or self.origin
         if newest is None or not newest.name.startswith(self.path_of(step).name):
             return f"That step could not be saved. {self.advice()}"
@@ -370,6 +510,8 @@ class Checkpoints(CheckpointWriter):
 
     def advice(self) -> str:
         """Return advice for the user on how to continue a job that has ended early."""
+        if self._whereabouts:
+            return self._whereabouts
         if (newest := self.newest()) is not None:
             return f"To resume from the newest checkpoint: {self.resume_command(newest)}"
         if self._config.resume == folders.AUTO:
@@ -387,20 +529,25 @@ class Checkpoints(CheckpointWriter):
         """Return this run's newest complete checkpoint, or None; if the storage fails, the last one known as saved."""
         try:
             return None if self.folder is None else self.format.newest(self.folder, self.run)
-        except StoreError:
+        except OSError:
             return self.path_of(self.saved_step) if self.saved_step else None
 
-    def resume_command(self, checkpoint: Path | str, *, after_edit: bool = False) -> str:
+    def resume_command(self, checkpoint: Path | str, *, after_edit: bool = False, is_apart: bool = False) -> str:
         """Return the command line that resumes this job from a checkpoint.
 
         It may say `auto` in place of the path: of several trainings in a script, each finds its own checkpoint only
-        with `auto`. `after_edit` says that the user will have changed the script by then.
+        with `auto`. `after_edit` says that the user will have changed the script by then, and `is_apart`
+        that the checkpoint's parts are on several nodes.
         """
+        is_elsewhere = not self._training and (self.is_elsewhere or is_apart)
         uses_auto = self._training or (self._config.resume == folders.AUTO and not self._is_in_run_folder)
+        uses_auto = uses_auto and not is_elsewhere
         value = folders.AUTO if uses_auto else short_path(checkpoint)
         command = Command.of_this_job().resuming(value, self._config.resume).with_settings(self._needed_settings)
         if self._training and self._is_in_run_folder and self._config.folder:
             command = command.with_settings({"checkpoint.folder": ""})  # `auto` would search only there
+        elif is_elsewhere and self._config.folder:
+            command = command.with_settings({"checkpoint.folder": ""})  # it has failed, and lacks this step
         return str(command.allowing("script") if uses_auto and after_edit else command)
 
 

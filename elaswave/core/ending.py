@@ -6,34 +6,27 @@ block.
 """
 
 import dis
+import math
 import os
 import sys
-from collections.abc import Collection, Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager, suppress
 from types import FrameType
+from typing import NoReturn
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.log import log, warn_once, worker_log
 from elaswave.base.patches import Patch
-from elaswave.base.topology import covered_by_snapshots
+from elaswave.base.topology import View, covered_by_snapshots
 from elaswave.communicator.group import Group
 from elaswave.config import ENDLESS
 from elaswave.core.client import SoloClient
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
-from elaswave.errors import (
-    ConfigError,
-    Damaged,
-    Differs,
-    Dismissed,
-    ElasWaveError,
-    Fenced,
-    LaunchError,
-    NumericsError,
-    PeerLost,
-    is_failure,
-)
+from elaswave.core.standstill import TOLD_TO_STOP, Standstill, Way, choose_way
+from elaswave.core.waiting import ReplacementWait, poll_views, show_progress, view_to_go_on
+from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command
 from elaswave.launch.worker import exit_report
@@ -41,7 +34,6 @@ from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
 from elaswave.run.run_folder import current_run_folder
-from elaswave.state.checkpoint.lease import NotOwner
 
 LOOP_EXIT = Patch(
     name="loop-exit",
@@ -76,6 +68,8 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
 
     # 2. Choose who goes now: all, after a checkpoint; or those whose shards the others have.
     if not replaced and set(group.members) <= set(leaving):
+        member.checkpoints.choose_run_folder()
+        save_step(member)
         _stop_job(member, group)
     elif not replaced:
         leaving = _next_to_leave(member, group, leaving)
@@ -83,7 +77,7 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     # 3. Finish pending checkpoints, as a worker that has left can't report its parts. Nobody goes before the barrier,
     #    or another one might still need it.
     if not member.leaving.has_job_stopped:
-        engine.wait_saved(timeout_s / 4)  # both waits together take at most half of the time for a stop
+        engine.wait_saved(timeout_s / 4)  # storage that stalls must not keep a leaver
         member.checkpoints.finish_all_saves(group, timeout_s / 4)
     group.barrier()
     if replaced:
@@ -122,20 +116,17 @@ def _next_to_leave(member: Member, group: Group, leaving: Collection[str]) -> Co
 
 
 def save_step(member: Member) -> None:
-    """Write the last step within the time that a stop allows. Collective."""
-    stop_estimate = member.checkpoints.stop_estimate
-    stop_estimate.begin_saving()
-    member.engine.save(stop_estimate.timeout_s)
+    """Write the last step, and ask the launchers to wait for that. Collective."""
+    member.checkpoints.stop_estimate.begin_saving()
+    member.engine.save()
     member.ownership.check()
 
 
 def _stop_job(member: Member, group: Group) -> None:
-    """Stop the job gracefully: save a checkpoint of the current step, and tell the user how to resume. Collective.
+    """Stop the job gracefully once it has saved its step, and tell the user how to resume. Collective.
 
     This is for when all members that have the training state leave after the same step.
     """
-    member.checkpoints.choose_run_folder()
-    save_step(member)
     group.barrier()
     member.leaving.stop_job()
     if group.rank == 0:
@@ -168,6 +159,85 @@ def exit_status(member: Member) -> int:
     if isinstance(member.client, SoloClient):
         return member.client.status
     return EXIT_FENCED if member.client.was_signalled else 0
+
+
+# -- the job can't go on ---------------------------------------------------------------------------------------
+
+
+def await_workers(
+    member: Member, wait: ReplacementWait, lack: str, *, can_wait: bool = True, saves_after_s: float = math.inf
+) -> View:
+    """Wait in a recovery for the workers that the job lacks, and return the view with them. Collective.
+
+    The last committed step is saved before the job stops or gives up, before a worker leaves, and `saves_after_s` into
+    the wait. Workers that leave exit in here. Raises LaunchError with the `lack`, a clause, if nobody comes.
+    """
+    world = member.world()
+    holders: list[Collection[str]] | None = None  # known once the step is saved
+    stays_until_s = math.inf  # leavers with the last copy of a shard stay so long into the wait
+    while True:
+        review = wait.review_between_steps(lack, is_coming=can_wait)
+        if (view := view_to_go_on(member, review)) is not None:
+            return view
+        leavers = {world.members[index] for index in review.leavers}
+        why_over = TOLD_TO_STOP if review.is_stopped or review.waited_s > stays_until_s else review.why_over
+        is_at_risk = bool(leavers) or review.waited_s > saves_after_s
+        match choose_way(Standstill(may_wait=not why_over, is_at_risk=is_at_risk, is_unsaved=holders is None)):
+            case Way.SAVE:
+                member.checkpoints.stop_estimate.begin_saving()
+                holders = [*member.engine.save_without_plan()]
+                member.ownership.check()
+            case Way.END:
+                wait.end()
+                if review.is_stopped:
+                    _stop_job(member, world)
+                    _leave_in_wait(member)
+                with suppress(PeerLost):  # the first worker to exit ends the others
+                    world.barrier()
+                raise error_after_saving(member, f"{lack}, and {why_over}" if can_wait else lack)
+            case Way.WAIT:
+                if any(leavers.issuperset(of_shard) for of_shard in holders or ()):
+                    stays_until_s = min(stays_until_s, review.waited_s + member.config.elasticity.leave_timeout_s)
+                elif member.client.worker_id in leavers:
+                    _leave_in_wait(member)
+                elif leavers:
+                    world.barrier()
+                show_progress(member)
+                poll_views(member)
+
+
+def _leave_in_wait(member: Member) -> NoReturn:
+    """Leave the job from within a recovery, once all members have come here, and exit."""
+    with suppress(PeerLost):  # another leaver has gone
+        member.world().barrier()
+    member.client.depart()
+    note_departure(member, "asked to leave")
+    sys.exit(exit_status(member))
+
+
+def save_before_failing(member: Member, error: BaseException | None, write: Callable[[], None] | None) -> None:
+    """Write this worker's parts of the last step before it ends; if all workers do, the checkpoint is complete.
+
+    They can't agree on anything by now. `write` is None if this worker doesn't have that step.
+    """
+    checkpoints = member.checkpoints
+    step = member.step
+    has_state = write is not None and not (member.has_finished or member.has_left)
+    if choose_way(Standstill(error=error, has_state=has_state, is_unsaved=step > checkpoints.origin_step)) is Way.END:
+        return
+    assert write is not None
+    checkpoints.choose_run_folder()
+    checkpoints.keep_last_step()
+    checkpoints.stop_estimate.begin_saving()
+    was_saved = checkpoints.saved_step == step
+    member.engine.wait_saved()
+    checkpoints.abandon_writes()
+    checkpoints.tell_own_problems()
+    is_unsaved = step > max(checkpoints.stored_step, checkpoints.tried_step)
+    if choose_way(Standstill(error=error, is_unsaved=is_unsaved, is_wanted=checkpoints.saves_at_end)) is Way.SAVE:
+        checkpoints.write_last(member, write)
+    if checkpoints.saved_step == step and not (was_saved and member.index):
+        log.warning(checkpoints.failure_advice(step))
 
 
 # -- all members end -------------------------------------------------------------------------------------------
@@ -257,6 +327,9 @@ def leave_loop(member: Member, *, has_lost_member: bool = False) -> None:
                 member.end_at_this_step()  # a failure may have rolled back the last step; it is not repeated
         except Dismissed as dismissed:
             note_dismissal(member, dismissed)
+        except SystemExit:
+            if not member.has_left:
+                raise
         if member.has_left:
             member.close()
             with suppress(OSError, ValueError):
@@ -267,17 +340,6 @@ def leave_loop(member: Member, *, has_lost_member: bool = False) -> None:
 def is_training(member: Member) -> bool:
     """Return whether this worker has entered a training, and has neither finished nor left it."""
     return member.views.is_recovered and not (member.has_finished or member.has_left)
-
-
-def leaves_good_state(error: BaseException | None) -> bool:
-    """Return whether an error ends a worker whose last committed step is worth saving.
-
-    It isn't if the state is damaged or incomplete, or if the job or its folder is no longer this worker's.
-    """
-    if isinstance(error, ElasWaveError):
-        is_refusal = isinstance(error, ConfigError | NumericsError | LaunchError)
-        return is_refusal and not isinstance(error, Differs | NotOwner)
-    return is_failure(error)
 
 
 def leave_with_block(member: Member, error: BaseException | None) -> None:

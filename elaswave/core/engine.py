@@ -32,6 +32,7 @@ class Engine:
     """
 
     takes_newcomers = True  # new workers can join the current step, so waiting for them may pay
+    can_pause_together = False  # the members of a paused view connect, so that they can `save_without_plan`
     saves_memory = "give each worker less to compute at once"  # advice for when a device runs out of memory
 
     # -- joining -----------------------------------------------------------------------------------------------
@@ -132,6 +133,9 @@ class Engine:
         """
         return None
 
+    def wait_in_pause(self, waited_s: float) -> None:
+        """Wait with the others in the entered view, which is paused, for a newer one. Only if `can_pause_together`."""
+
     def describe_plan(self) -> str:
         """Describe the current plan in a few words, for the report."""
         return ""
@@ -174,11 +178,18 @@ class Engine:
         """Return the group of the members that have the state; a new member may not have it yet."""
         return world
 
-    def save(self, timeout_s: float | None = None) -> None:
-        """Save the last step of a job that ends early; the default timeout is half of `collective_timeout_s`."""
+    def save(self) -> None:
+        """Save the last step of a job that ends early."""
 
-    def wait_saved(self, timeout_s: float) -> None:
-        """Wait for a checkpoint that is being written."""
+    def save_without_plan(self) -> Iterable[Collection[str]]:
+        """Save the last committed step in a view whose members can't train; return its `holders_of_state`."""
+        raise NotImplementedError
+
+    def save_alone(self) -> None:
+        """Write this worker's parts of the last step without the others, as the job stops or gives up in a recovery."""
+
+    def wait_saved(self, timeout_s: float | None = None) -> None:
+        """Wait for a checkpoint that is being written, unless it makes no progress for `timeout_s`."""
 
     @property
     def loop_number(self) -> int:

@@ -35,6 +35,7 @@ from elaswave.core.ownership import CheckpointLeases
 from elaswave.core.replacements import Timings
 from elaswave.core.restart import Restart
 from elaswave.core.views import Recovery
+from elaswave.core.waiting import show_progress
 from elaswave.errors import ConfigError, Dismissed, Faulty
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.worker import arrival, exit_report, successor
@@ -48,6 +49,7 @@ from elaswave.state.numerics import threads
 lazy from elaswave.state.numerics import masked_attention  # workers on CPUs don't load it
 
 QUEUED_PASSES_MAX = 4  # passes that may be queued on a device
+ANNOUNCE_SHARE = 0.125  # a worker that computes tells the others so after this share of the longest wait for it
 COMPUTING_PARTS = (StepPart.FORWARD, StepPart.BACKWARD)  # parts of a step in which a worker computes
 Probe = Callable[[int, str, Any], None]
 """A hook called with (step, point, member) at every part of a step and phase of a recovery; it may inject a fault
@@ -98,6 +100,7 @@ class Member(MemberCore):
         self.loss = float("nan")
         self.last_step = config.training.steps
         self.checkpoints = Checkpoints(config, self.run_folder, recorder)
+        self.checkpoints.call_while_waiting(partial(show_progress, self))
         self.ownership = CheckpointLeases(client, self.checkpoints.run)
         if self.checkpoints.are_on and config.checkpoint.folder and self.checkpoints.folder is not None:
             self.ownership.add_folder(self.checkpoints.folder)
@@ -114,6 +117,7 @@ class Member(MemberCore):
         self.last_recovery: Recovery | None = None if membership is None else membership.last_recovery
         self._is_on_one_machine = False
         self._replayed_size = 0
+        self._announced_s = recorder.clock.monotonic()
         self.is_in_with_block = False
         self.error_at_loop_exit: Exception | None = None  # occurred while the script left its loop
         self.leaving = Leaving()
@@ -382,6 +386,9 @@ class Member(MemberCore):
         clock = self.recorder.clock
         step = self._step + 1
         start = clock.monotonic()
+        if start - self._announced_s > ANNOUNCE_SHARE * self.config.elasticity.collective_timeout_s:
+            self._announced_s = start
+            self.communicator.announce_progress()  # idle workers wait for the whole step
         t0 = clock.wall()
         try:
             with profiled(part):

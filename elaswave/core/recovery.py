@@ -4,7 +4,8 @@ Every view is entered in this way: the first one, one after a join or a leave, a
 """
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from itertools import compress
 from typing import NamedTuple
 
@@ -25,34 +26,37 @@ from elaswave.core.replacements import (
     merge_timings,
     wait_for_standby,
 )
+from elaswave.core.standstill import Standstill, Way, choose_way
 from elaswave.core.views import Recovery
-from elaswave.core.waiting import ReplacementWait
-from elaswave.errors import LacksMemory, PeerLost, Unrecoverable
+from elaswave.core.waiting import ReplacementWait, poll_views
+from elaswave.errors import Dismissed, LacksMemory, LaunchError, PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
 from elaswave.run.event_fields import Recovered, RecoveryFields
 from elaswave.run.events import Kind, Phase
 from elaswave.run.telling import tell_warning
 
 LOST = "lost"  # the cause of a recovery that has interrupted a step
+BRIEF_PAUSE_S = 1.0  # a pause that standbys end is shorter, and needs no connections
 
 
 class RecoveryReport(NamedTuple):
     """What a member tells the others when they have connected. It travels as a row of integers."""
 
     is_leaving: bool  # its leave was deferred until after this recovery
+    stored_step: int  # see `Checkpoints.stored_step`
     main: MainReport
     costs_version: Sequence[int]  # see `Engine.costs_version`
     timings: Sequence[int]  # see `Timings.row`
 
     def pack(self) -> list[int]:
-        return [self.is_leaving, *self.main, *self.costs_version, *self.timings]
+        return [self.is_leaving, self.stored_step, *self.main, *self.costs_version, *self.timings]
 
     def unpack(self, row: Sequence[int]) -> RecoveryReport:
         """Return the report in another member's row, whose parts are as long as those of this report."""
-        is_leaving, was_named, has_setup, *numbers = row
+        is_leaving, stored_step, was_named, has_setup, *numbers = row
         split = len(self.costs_version)
         main = MainReport(bool(was_named), bool(has_setup))
-        return RecoveryReport(bool(is_leaving), main, numbers[:split], numbers[split:])
+        return RecoveryReport(bool(is_leaving), stored_step, main, numbers[:split], numbers[split:])
 
 
 def recover(member: Member, cause: str = LOST, target: View | None = None, *, is_intact: bool = False) -> None:
@@ -73,7 +77,8 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
     has_failed = cause == LOST
     while True:
         if target is None and cause == LOST:
-            member.liveness.count_loss(member.step)
+            with _saving_if_given_up(member):
+                member.liveness.count_loss(member.step)
         try:
             with profiled("recovery"):
                 recovery = Recovery(before=before, cause=cause)
@@ -145,12 +150,43 @@ def _enter_view(
 
 def _next_view(member: Member) -> View:
     """Wait until there is a membership (view) in which the job can continue and isn't paused, and return it."""
+    client = member.client
     deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
-    while (
-        target := member.views.next_to_enter(member.client.worker_id, member.communicator.inbox.newest_peer_epoch)
-    ) is None:
-        member.client.wait_view(member.newest_epoch(), deadline)
+    while (target := member.views.next_to_enter(client.worker_id, member.communicator.inbox.newest_peer_epoch)) is None:
+        if client.newest_view.paused and not deadline.passed():
+            with _saving_if_given_up(member):
+                _wait_in_pause(member, client.newest_view, deadline.timeout_s - deadline.left_s())
+        else:
+            client.wait_view(member.newest_epoch(), deadline)
     return target
+
+
+def _wait_in_pause(member: Member, view: View, waited_s: float) -> None:
+    """Wait a while in a job with fewer than `elasticity.min_workers`. A worker that must leave saves first."""
+    client = member.client
+    is_together = member.engine.can_pause_together and member.has_committed_step
+    if is_together and view.epoch > member.entered_epoch and (waited_s > BRIEF_PAUSE_S or client.is_leaving):
+        member.views.enter(view)
+        with suppress(PeerLost):  # any newer view ends this one, which is no failure
+            _relink(member, view, {}, is_same_view=False)
+            member.engine.wait_in_pause(waited_s)
+    elif client.is_leaving and not is_together:
+        member.engine.save_alone()
+        client.depart()
+        raise Dismissed("this node is leaving")
+    else:
+        poll_views(member)
+
+
+@contextmanager
+def _saving_if_given_up(member: Member) -> Generator[None]:
+    """Save what this worker has of the last step, if the job ends in this block for lack of workers."""
+    try:
+        yield
+    except LaunchError as error:
+        if choose_way(Standstill(error=error, has_state=member.has_committed_step)) is Way.SAVE:
+            member.engine.save_alone()
+        raise
 
 
 def _relink(member: Member, view: View, groups: Mapping[str, GroupSpec], *, is_same_view: bool) -> None:
@@ -171,10 +207,15 @@ def _replan_or_await_replacement(member: Member, recovery: Recovery, view: View)
     # 1. One round tells all that the members must agree on. Each decision below is a function of these reports and the
     #    view, so all take the same one, without a further round.
     own_report = RecoveryReport(
-        member.leaving.is_deferred, member.main_role.report(), engine.costs_version(), member.timings.row(member.step)
+        member.leaving.is_deferred,
+        member.checkpoints.stored_step,
+        member.main_role.report(),
+        engine.costs_version(),
+        member.timings.row(member.step),
     )
     reports = [own_report.unpack(row) for row in gather_rows(member.world(), own_report.pack())]
     member.leaving.agree_on(compress(view.worker_ids(), [report.is_leaving for report in reports]))
+    member.checkpoints.learn_stored_step(max(report.stored_step for report in reports))
     member.main_role.agree_on(view, [report.main for report in reports])
     timings = merge_timings([report.timings for report in reports], member.config.training.steps)
 

@@ -164,7 +164,7 @@ class Restart:
         *earlier_folders, run_folder = of_all_trainings(self._folder)
         training = len(earlier_folders)
         checkpoints, recorder = self._of_training(training, run_folder)
-        checkpoints.wait(checkpoints.stop_estimate.timeout_s / 2)
+        checkpoints.wait()
         newest = checkpoints.newest()
         origin = checkpoints.origin if newest is None else checkpoints.folder  # in a folder, damaged ones are skipped
         step = checkpoints.origin_step if newest is None else folders.step_of(newest)

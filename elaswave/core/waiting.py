@@ -12,6 +12,7 @@ from elaswave.base.topology import View
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json
 from elaswave.core.member_core import MemberCore
+from elaswave.core.standstill import why_wait_ends
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.run.event_fields import Waiting
 from elaswave.run.events import Recorder, Severity, StepPart
@@ -28,11 +29,15 @@ class WaitStatus(NamedTuple):
         newest_epoch: the epoch of the newest view that all survivors have received.
         why_over: why the wait is in vain; empty if it goes on.
         is_stopped: all survivors were told to stop.
+        leavers: the indices of those that were told to leave.
+        waited_s: the longest time that one of them has waited.
     """
 
     newest_epoch: int
     why_over: str
     is_stopped: bool
+    leavers: tuple[int, ...] = ()
+    waited_s: float = 0.0
 
 
 class ReplacementWait:
@@ -72,21 +77,21 @@ class ReplacementWait:
 
         Collective; raises PeerLost. `reason` says what the survivors need further workers for.
         """
-        review = self._review(reason, is_coming=is_coming, is_leaving=self._member.client.is_leaving)
+        review = self._review(reason, is_coming=is_coming, ends_by_leaver=True)
         self.on_review(review)
         return review
 
     def review_between_steps(self, reason: str, *, is_coming: bool = True) -> WaitStatus:
-        """Agree on whether the wait goes on, ignoring requests to stop, as the step boundary lets workers leave.
+        """Agree on whether the wait goes on. Requests to leave don't end it: the caller or the step boundary answers.
 
         By default, `is_coming` assumes that a new node may join.
         """
-        return self._review(reason, is_coming=is_coming, is_leaving=False)
+        return self._review(reason, is_coming=is_coming, ends_by_leaver=False)
 
     def next_view(self, reason: str = "") -> View | None:
         """Wait in a recovery for replacement workers; return the membership (view) with them, or None if none comes.
 
-        Collective.
+        Collective. A stop ends the wait; so does a single worker's leave, if the job can go on without replacements.
         """
         member = self._member
         is_needed = self._patience_s is None  # the job can't go on without them; otherwise waiting only saves time
@@ -94,9 +99,9 @@ class ReplacementWait:
             review = self.review_between_steps(reason, is_coming=is_needed or bool(member.client.coming_ranks))
             if not is_needed:  # all members have taken part
                 member.agree_on_epoch(review.newest_epoch)
-            if (view := member.views.at_boundary(review.newest_epoch)) is not None and not view.paused:
+            if (view := view_to_go_on(member, review)) is not None:
                 return view
-            if review.why_over:
+            if review.why_over or review.is_stopped or (review.leavers and not is_needed):
                 return None
             if is_needed:
                 show_progress(member)
@@ -109,7 +114,7 @@ class ReplacementWait:
             raise PeerLost(view.epoch)
         self.end()
 
-    def _review(self, reason: str, *, is_coming: bool, is_leaving: bool) -> WaitStatus:
+    def _review(self, reason: str, *, is_coming: bool, ends_by_leaver: bool) -> WaitStatus:
         """Decide with the other survivors whether waiting for replacement workers is in vain. Collective.
 
         The first call also tells the user that the job waits.
@@ -119,23 +124,29 @@ class ReplacementWait:
         now_s = member.recorder.clock.monotonic()
         waited_s = NOT_WAITING if self._since_s is None else now_s - self._since_s
         client = member.client
-        own_row = [member.newest_epoch(), is_coming, waited_s, is_leaving, client.node_id, bool(client.node_signal)]
+        own_row = [
+            member.newest_epoch(),
+            is_coming,
+            waited_s,
+            client.is_leaving,
+            client.node_id,
+            bool(client.node_signal),
+        ]
         epochs, coming, waits_s, leaving, node_ids, signals = zip(*gather_json(group, own_row), strict=True)
         signalled = {*compress(node_ids, signals)}  # also the workers of these nodes that have not read the message yet
-        is_stopped = all(leaves or node_id in signalled for leaves, node_id in zip(leaving, node_ids, strict=True))
+        leavers = tuple(index for index, node_id in enumerate(node_ids) if leaving[index] or node_id in signalled)
         self._informs_user = group.rank == waits_s.index(max(waits_s))
-        why_over = ""
-        if any(leaving):
-            why_over = "workers were told to stop before a replacement came"
-        elif not any(coming):
-            why_over = "no replacement is coming"
-        elif min(waits_s) > self.limit_s:
-            why_over = f"no replacement has come within {duration(self.limit_s)}"
-        elif self._since_s is None:
+        why_over = why_wait_ends(
+            is_told_to_stop=ends_by_leaver and any(leaving),
+            is_coming=any(coming),
+            waited_s=min(waits_s),
+            limit_s=self.limit_s,
+        )
+        if not why_over and self._since_s is None:
             self._since_s = now_s
             if self._informs_user:
                 self._emit(f"{reason}, so the job waits up to {duration(self.limit_s)} for replacements")
-        return WaitStatus(min(epochs), why_over, is_stopped=is_stopped)
+        return WaitStatus(min(epochs), why_over, len(leavers) == len(node_ids), leavers, max(0.0, *waits_s))
 
     def end(self) -> None:
         """Record that the wait for replacement workers has ended, and tell the user.
@@ -152,6 +163,12 @@ class ReplacementWait:
         member = self._member
         record = tell if self._informs_user else Recorder.emit
         record(member.recorder, Waiting, step=member.step, message=message, severity=Severity.INFO, waited_s=waited_s)
+
+
+def view_to_go_on(member: MemberCore, review: WaitStatus) -> View | None:
+    """Return the newer view that all survivors have received and can train in, if there is one."""
+    view = member.views.at_boundary(review.newest_epoch)
+    return None if view is None or view.paused else view
 
 
 def wait_alone(

@@ -6,10 +6,12 @@ launchers through their mailboxes, and all others through a file in the run fold
 that the scheduler would still allow.
 
 The workers ask for twice the time that a step and the last checkpoint took together. Once the stop's own save has
-begun, they ask for `leave_timeout_s` plus half of `elasticity.collective_timeout_s`.
+begun, they ask for `leave_timeout_s` plus half of `elasticity.collective_timeout_s`. While they wait for a write that
+makes progress, they keep asking for more.
 """
 
 import contextlib
+import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -89,6 +91,7 @@ class StopEstimate:
         self._run_folder = run_folder
         self._steps_s = deque([0.0] * STEPS_COMPARED, maxlen=STEPS_COMPARED)
         self._checkpoint_s = 0.0
+        self._writing_s = 0.0  # waited for writes since the last step
         self._granted_s = stop_timeout_s(settings, None)  # the stop timeout that the launchers know of
         self._notices = Notices(log)
 
@@ -99,6 +102,7 @@ class StopEstimate:
     def note_step(self, seconds: float) -> None:
         """Note how long a step took, and ask the launchers for a longer stop timeout if a step and a save need one."""
         self._steps_s.append(seconds)
+        self._writing_s = 0.0
         # The shortest recent step counts, as a long one may have included a compilation or a recovery.
         self._request(RESERVE * (min(self._steps_s) + self._checkpoint_s))
 
@@ -122,6 +126,13 @@ class StopEstimate:
         That save may take as long as the one at the end of a training.
         """
         self._request(self._settings.leave_timeout_s + self._settings.collective_timeout_s / 2)
+
+    def note_writing(self, seconds: float) -> None:
+        """Note that this worker has waited so much longer for a write, which no launcher may cut off."""
+        self._writing_s += seconds
+        needed_s = RESERVE * (max(self._steps_s) + self._writing_s)
+        if needed_s > self._granted_s:
+            self._request(2.0 ** math.ceil(math.log2(needed_s)))  # so that a long write makes few requests
 
     def _request(self, seconds: float) -> None:
         """Ask the launchers for a longer stop timeout, if `seconds` is more than they have granted."""

@@ -17,9 +17,11 @@ from elaswave.reports.slowdowns import Slowdown
 from elaswave.reports.state import RunState
 from elaswave.run import event_fields
 from elaswave.run.event_fields import (
+    UNSAVED,
     ClocksApplied,
     Commit,
     Death,
+    Error,
     HeldOut,
     Recovered,
     Replanned,
@@ -104,6 +106,7 @@ class History:
     wrong: tuple[Wrong, ...] = ()
     went_back: tuple[WentBack, ...] = ()
     notes: tuple[Note, ...] = ()
+    unsaved: tuple[Error, ...] = ()  # one for each failed try of a checkpoint
     compacted: CompactedSteps | None = None  # of a long run: ordinary steps that `commits` and `spans` lack
     skipped: int = 0  # number of invalid events
 
@@ -179,6 +182,8 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
                 parsed_by_class[type(parsed)].append(parsed)
                 if isinstance(parsed, Wrong | WentBack):
                     parsed_by_class[Note].append(Note(t=parsed.t, kind="wrong result", rank=None, text=parsed.message))
+                elif kind == Kind.ERROR and event.get("reason") == UNSAVED:
+                    parsed_by_class[Error].append(read(Error, event))
                 elif isinstance(parsed, Slow):
                     parsed_by_class[Note].append(
                         Note(t=parsed.t, kind="slow", rank=parsed.target_rank, text=parsed.message)
@@ -212,6 +217,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         wrong=tuple(parsed_by_class[Wrong]),
         went_back=tuple(parsed_by_class[WentBack]),
         notes=tuple(parsed_by_class[Note]),
+        unsaved=tuple(parsed_by_class[Error]),
         skipped=skipped,
     )
 

@@ -28,7 +28,7 @@ from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 
 SCHEMA = 1  # version of `report.json`; raised when a key changes its meaning
-ERRORS_MAX = 3  # how many of its last errors a failed run shows
+ERRORS_MAX = 3  # how many of its last errors, or causes of failed checkpoints, a run shows
 SKIPPED_MAX = 10  # how many of its last skipped steps a run shows; `report.json` has all
 
 
@@ -124,12 +124,17 @@ def devices_text(devices: tuple[Device, ...]) -> str:
 
 
 def course_rows(history: History) -> Iterator[tuple[str, str]]:
-    """Yield a name and a text for the checkpoint that a run began from, and for its skipped steps, if it has any."""
+    """Yield a name and a text for the checkpoint that a run began from, its skipped steps, and failed checkpoints."""
     if history.origin is not None:
         yield "began from", f"step {history.origin.step} in {history.origin.path}"
     if skipped := [f"{step} ({why})" for step, why in skipped_steps(history).items()]:
         shown = ["..."] * (len(skipped) > SKIPPED_MAX) + skipped[-SKIPPED_MAX:]
         yield "skipped", f"{counted(len(skipped), 'step')}: {', '.join(shown)}"
+    causes = [*dict.fromkeys(error.message for error in history.unsaved)]
+    if len(causes) > ERRORS_MAX:
+        failed = dict.fromkeys(str(error.step) for error in history.unsaved if error.step is not None)
+        yield "not saved", f"steps {', '.join(failed)}; the last causes follow, and report.json has all"
+    yield from (("not saved", cause) for cause in causes[-ERRORS_MAX:])
 
 
 def skipped_steps(history: History) -> dict[int, str]:
@@ -393,6 +398,7 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         "failures": report.failures,
         "command": history.command,
         "origin": history.origin and fields_of(history.origin, "step", "path"),
+        "failed_checkpoints": [fields_of(error, "t", "step", "message") for error in history.unsaved],
         "config": history.config,
         "goodput": history.run.goodput,
         "throughput": _throughput(report),

@@ -132,7 +132,7 @@ def test_all_members_agree_on_whether_the_last_step_is_still_to_be_saved():
         checkpoints = Checkpoints(config, None, Recorder())
         for saved in (2, 4):
             checkpoints.saved_step = saved if me.rank == 0 else 2
-            found.append(checkpoints.is_unsaved(4, group, 30))
+            found.append(checkpoints.is_unsaved(4, group))
         return found
 
     with start(2, body) as ranks:

@@ -506,7 +506,7 @@ class CorruptionChecker:
         No worker may exit before that.
         """
         member = self._member
-        member.engine.wait_saved(member.checkpoints.stop_estimate.timeout_s / 2)
+        member.engine.wait_saved()
         if member.entered_epoch == ruling.epoch:  # otherwise a failure has ended the wait of the others
             with suppress(PeerLost):  # the next wait raises it again
                 workers.group.barrier()

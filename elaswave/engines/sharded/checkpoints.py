@@ -4,7 +4,7 @@ A checkpoint with expert parallelism resumes without it, and the other way round
 last digits then differ.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
@@ -31,7 +31,16 @@ from elaswave.script.loop.checkpoints.state import script_state_of
 from elaswave.state.checkpoint import folders, kept_file, saved_values
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import Manifest
-from elaswave.state.checkpoint.tensors import CheckpointPart, PieceTable, Span, pieces, read_into, read_table, write
+from elaswave.state.checkpoint.tensors import (
+    CheckpointPart,
+    PieceTable,
+    Span,
+    pieces,
+    read_into,
+    read_table,
+    write,
+    write_parts,
+)
 from elaswave.state.placeholders import ShardedTensorInfo, replace_placeholders, tensor_infos_in
 from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.schema import MASTER
@@ -120,17 +129,6 @@ def _with_frozen_shards(snapshot: Snapshot) -> torch.Tensor:
     return extended
 
 
-def _write_parts(parts: Sequence[CheckpointPart], shards: Mapping[int, torch.Tensor], path: Path) -> Outcome:
-    """Write several parts of a checkpoint, and merge their outcomes into one.
-
-    A survivor does this for failed workers while a model-parallel group is incomplete. `shards`: by number of the part.
-    """
-    outcomes = [write(part, {MASTER: shards[part.index]}, path) for part in parts]
-    first = next((outcome for outcome in outcomes if outcome.path), outcomes[0])
-    written = first.part and first.part._replace(further=tuple(part.index for part in parts[1:]))
-    return replace(first, part=written, num_bytes=sum(outcome.num_bytes for outcome in outcomes))
-
-
 class ShardSaver(saver.StateSaver):
     """Writes this worker's part of a checkpoint from its snapshot, and reads its shard on a resume."""
 
@@ -164,23 +162,23 @@ class ShardSaver(saver.StateSaver):
 
     def wait_for_script_checkpoints(self) -> None:
         """Wait until each checkpoint of the script's framework is complete or has failed; all workers call this."""
-        self._framework_writer.finish_saves(self._group, self.timeout_s)
+        self._framework_writer.finish_saves(self._group)
 
-    def wait(self) -> None:
-        super().wait()
-        self._framework_writer.wait(self.timeout_s)
+    def wait(self, timeout_s: float | None = None) -> None:
+        super().wait(timeout_s)
+        self._framework_writer.wait(timeout_s)
         self._framework_writer.poll()
 
     def write(self, path: Path) -> None:
         """Write a checkpoint to `path` now, and raise OSError if that fails; all workers call this."""
-        writer = CheckpointWriter(self._member.recorder, is_silent=True)
+        writer = CheckpointWriter(self._member.recorder, self._checkpoints.patience, is_silent=True)
         writer.saved_step = -1  # so that step 0 does not count as saved already
         if self.has_part:
             writer.write_now(self.step, partial(self._snapshot(self._engine.loop.status.weights_digest), path))
         if self._member.has_finished:
             writer.tell_own_problems()
         else:
-            writer.finish_saves(self._group, self.timeout_s)
+            writer.finish_saves(self._group)
         if writer.last_failure:
             raise OSError(writer.last_failure)
 
@@ -265,10 +263,10 @@ class ShardSaver(saver.StateSaver):
         if self.has_part:
             super().start_saving(digest)
 
-    def _write_state(self, path: Path) -> Outcome:
+    def _content(self) -> Content:
         if not self.has_part:
-            return Outcome(step=self._member.step)
-        return self._snapshot(self._engine.loop.status.weights_digest)(path)
+            return lambda _: Outcome(step=self._member.step)
+        return self._snapshot(self._engine.loop.status.weights_digest)
 
     def _snapshot(self, digest: str) -> Content:
         """Return a function that writes this worker's shards of the last snapshot to a checkpoint folder."""
@@ -285,6 +283,6 @@ class ShardSaver(saver.StateSaver):
                 checkpoint_part(state, tensor_infos, snapshot.grid, part, save_id, manifest)
                 for part in assigned_parts.numbers
             ]
-            return partial(_write_parts, parts, snapshot.shards)
+            return partial(write_parts, [(part, {MASTER: snapshot.shards[part.index]}) for part in parts])
         part = checkpoint_part(state, tensor_infos, snapshot.grid, snapshot.own_shard_id, snapshot.writers, manifest)
         return lambda path: write(part, {MASTER: _with_frozen_shards(snapshot)}, path)

@@ -349,15 +349,19 @@ class ShardedEngine(ShardedTraining):
 
     # -- the job ends ------------------------------------------------------------------------------------------
 
-    def save(self, timeout_s: float | None = None) -> None:
+    def save(self) -> None:
         """Save the state as the job stops, and note what to tell the user about resuming."""
         if self.has_incomplete_group:  # a model-parallel group is incomplete, so the script can't save its model itself
             self.shutdown.save_before_end()
             self.stop_advice = self.member.checkpoints.advice()
         elif self.save_together is None:
-            super().save(timeout_s)
+            super().save()
         else:
             self.stop_advice = self.save_together()
+
+    def save_alone(self) -> None:
+        self.incomplete_groups.give_up()
+        super().save_alone()
 
     @property
     def writes_checkpoints(self) -> bool:

@@ -12,7 +12,6 @@ import torch
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.device_copies import fetch
-from elaswave.base.log import log
 from elaswave.base.tensor_blocks import TensorBlock
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json, gather_rows
@@ -22,6 +21,7 @@ from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, f
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.integrations.deepspeed.state import (
+    COUNTERS,
     LayoutSnapshots,
     copy_into_engine,
     layout_from,
@@ -122,48 +122,55 @@ def save(member: Member, engine: Any, snapshots: LayoutSnapshots) -> None:
     group = member.world()
     step = member.step
     parameters = parameters_of(engine.optimizer)
-    by_parameter = _layout_by_parameter(snapshots.layout, parameters, group.size)
+    checkpoints = member.checkpoints
+    num_writers = 1 if checkpoints.is_elsewhere else group.size  # the nodes may not share that place
+    by_parameter = _layout_by_parameter(snapshots.layout, parameters, group.size, num_writers)
     ranges = by_parameter.ranges(group.rank)
     block = TensorBlock(snapshots.own_shard.kinds, count(ranges))
     plan = route(snapshots.layout, by_parameter, [(worker,) for worker in group.members], group.members)
     target = Part(ranges=ranges, tensors=block.tensors)
     Remap(group, plan, {snapshots.rank: snapshots.part(snapshots.rank, step)}, target).start().finish()
-    checkpoints = member.checkpoints
     parent = checkpoints.path_of(step).parent
     # Rank 0 chooses the temporary folder's name for all.
     unfinished = parent / gather_json(group, group.rank == 0 and export.unfinished_path(parent, step).name)[0]
     sizes = None
     try:
-        sizes = _write_parameters(unfinished, parameters, ranges, block, step)
+        sizes = checkpoints.watch(partial(_write_parameters, unfinished, parameters, ranges, block, step))
     except Exception as error:  # training continues, whatever torch's writer raises
         checkpoints.note_problem(step, describe_failure(error))
     written = gather_json(group, sizes)
     if group.rank == 0 and None not in written:
+        common = _common_state(member, engine, snapshots.scalars[step])
 
         def complete(_: Path) -> Outcome:
             storage.await_files(unfinished, {name: size for rank_sizes in written for name, size in rank_sizes.items()})
-            return _write_common_state(member, unfinished, engine, snapshots.scalars[step])
+            return _write_common_state(member, unfinished, common)
 
         checkpoints.write(step, complete, SYSTEM.monotonic() - started_s)
-    checkpoints.finish_saves(group, member.config.elasticity.collective_timeout_s / 2)
 
 
 def save_before_failing(member: Member, engine: Any, snapshots: LayoutSnapshots) -> None:
     """Leave this worker's shard of the last step in a file before it ends with an error.
 
-    Failing workers can't exchange their shards, so the one that finds all files makes the checkpoint of them.
+    Failing workers can't exchange their shards, so the one that finds all files makes the checkpoint of them. If
+    workers have died, the others leave their snapshots, too.
     """
     checkpoints = member.checkpoints
     step = member.step
     layout = snapshots.layout
     parent = checkpoints.path_of(step).parent
     folder = parent / f".step-{step:08d}.{snapshots.digests[step]:x}-{layout.num_shards}.universal"
+    common = _common_state(member, engine, snapshots.scalars[step])
+    has_lost_worker = not {*member.client.newest_view.worker_ids()}.issuperset(snapshots.owners)
+    for_others = [offer.shard for offer in snapshots.offers() if has_lost_worker and offer.version == step]
     files = [folder / f"shard-{rank}.pt" for rank in range(layout.num_shards)]
 
     def write(_: Path) -> Outcome:
         folder.mkdir(parents=True, exist_ok=True)
-        tensors = {kind: tensor.clone() for kind, tensor in snapshots.part(snapshots.rank, step).tensors.items()}
-        folders.write_file(files[snapshots.rank], partial(torch.save, tensors))
+        for rank in dict.fromkeys([snapshots.rank, *for_others]):
+            if not files[rank].exists():
+                tensors = {kind: tensor.clone() for kind, tensor in snapshots.part(rank, step).tensors.items()}
+                folders.write_file(files[rank], partial(torch.save, tensors))
         if not all(map(Path.exists, files)):
             return Outcome(step=step)
         try:
@@ -175,12 +182,9 @@ def save_before_failing(member: Member, engine: Any, snapshots: LayoutSnapshots)
         for name, shape, start in parameters_of(engine.optimizer):
             whole = _elements_of(shards, layout, start, start + math.prod(shape))
             export.write_parameter(unfinished, name, shape, whole, step)
-        return _write_common_state(member, unfinished, engine, snapshots.scalars[step])
+        return _write_common_state(member, unfinished, common)
 
     checkpoints.write(step, write)
-    checkpoints.tell_own_problems()
-    if checkpoints.saved_step == step:
-        log.warning(checkpoints.failure_advice(step))
 
 
 def _elements_of(
@@ -195,22 +199,26 @@ def _elements_of(
     return whole
 
 
-def _write_common_state(member: Member, unfinished: Path, engine: Any, scalars: Mapping[str, Any]) -> Outcome:
-    """Write state that is not kept per parameter; this completes the checkpoint."""
-    step = member.step
+def _common_state(member: Member, engine: Any, scalars: Mapping[str, Any]) -> export.CommonState:
+    """Return the state that is not kept per parameter, on the host."""
     parameters = parameters_of(engine.optimizer)
-    folders.write_file(unfinished / CODE_FILE, json.dumps(member.checkpoints.code))
-    if member.checkpoints.is_milestone(step):
-        folders.write_file(unfinished / MILESTONE_FILE, "")
-    common = export.CommonState(
-        step=step,
-        samples=engine.global_samples,
+    return export.CommonState(
+        step=member.step,
+        samples=scalars["counters"][COUNTERS.index("global_samples")],
         shapes={name: shape for name, shape, _ in parameters},
         module=fetch(engine.module.state_dict()),
         groups=[group["settings"] for group in scalars["groups"]],
         scheduler=scalars["scheduler"],
         clip_norm=engine.optimizer.clip_grad,
     )
+
+
+def _write_common_state(member: Member, unfinished: Path, common: export.CommonState) -> Outcome:
+    """Write state that is not kept per parameter; this completes the checkpoint."""
+    step = common.step
+    folders.write_file(unfinished / CODE_FILE, json.dumps(member.checkpoints.code))
+    if member.checkpoints.is_milestone(step):
+        folders.write_file(unfinished / MILESTONE_FILE, "")
     folder = export.finish(unfinished, common)
     return Outcome(step=step, path=folder, num_bytes=sum(file.stat().st_size for file in folder.rglob("*.pt")))
 
@@ -281,15 +289,15 @@ def _read_universal(
     return target, [{"settings": settings, "state": state} for settings in export.settings_of(folder)]
 
 
-def _layout_by_parameter(layout: Layout, parameters: Parameters, size: int) -> Layout:
-    """Return a layout of `size` about equal shards that splits no parameter, so that one worker can write each."""
+def _layout_by_parameter(layout: Layout, parameters: Parameters, size: int, num_writers: int) -> Layout:
+    """Return a layout of `size` shards that splits no parameter; the first `num_writers` have about equal shares."""
     ranges: list[list[Range]] = [[] for _ in range(size)]
     total = sum(math.prod(shape) for _, shape, _ in parameters)
     before = 0
     for _, shape, start in parameters:
         length = math.prod(shape)
         middle = before + length // 2
-        rank = min(size - 1, middle * size // max(1, total))
+        rank = min(num_writers - 1, middle * num_writers // max(1, total))
         ranges[rank].append((start, start + length))
         before += length
     return layout_from(layout.unit_sizes, ranges)

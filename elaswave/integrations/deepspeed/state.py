@@ -184,6 +184,7 @@ class LayoutSnapshots:
 
     Attributes:
         epoch: the number of the view that the layout was made for.
+        owners: the worker id of each shard's owner.
         scalars: by version, the state that is not per element, as JSON values; equal on all workers.
         digests: by version, the digest of the whole state; missing if a failure came before all workers had sent their
             part.
@@ -192,6 +193,7 @@ class LayoutSnapshots:
     layout: Layout
     epoch: int
     rank: int
+    owners: Sequence[str] = ()
     own_shard: ShardSnapshot
     exchange: Snapshots
     scalars: dict[int, Any] = field(default_factory=dict)
@@ -399,7 +401,12 @@ class EngineState:
         holders = snapshot_ring.holders(failure_domains(view.members), self._num_copies)
         snapshots = Snapshots(group, layout_epoch=view.epoch, holders=holders, make_snapshot=make_snapshot)
         return LayoutSnapshots(
-            layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_snapshot(group.rank), exchange=snapshots
+            layout=layout,
+            epoch=view.epoch,
+            rank=group.rank,
+            owners=group.members,
+            own_shard=make_snapshot(group.rank),
+            exchange=snapshots,
         )
 
     def _scalars(self) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Any
 
 from elaswave.base.profiler import profiled
@@ -20,7 +21,7 @@ from elaswave.config import Config, Denormals
 from elaswave.core import speeds
 from elaswave.core.cost_model import CostReport, slowdowns
 from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
-from elaswave.core.ending import is_training, leave_with_block, leaves_good_state
+from elaswave.core.ending import leave_with_block, save_before_failing
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.identity import structure_digest
 from elaswave.core.member import Member
@@ -28,7 +29,7 @@ from elaswave.core.profile import SINGLE_LAYER
 from elaswave.core.speeds import StragglerDetector
 from elaswave.core.step import exchange_reports, finish_step, record_commit
 from elaswave.engines.deepspeed.settings import Batch, batch_of, settings_for_ranks
-from elaswave.errors import Unrecoverable
+from elaswave.errors import Unrecoverable, is_failure
 from elaswave.integrations.deepspeed import checkpoints, engine
 from elaswave.integrations.deepspeed.state import EngineState, layout_of
 from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
@@ -108,7 +109,6 @@ class Training(Engine):
         self.state = EngineState(self.engine, config.snapshot.copies)
         self.speeds = EngineSpeeds(config)
         self.batch: Batch | None = None
-        self._tried_saving_step = 0  # the last step that was saved, or whose save has failed
         self._voted_epoch = 0  # the view in which the last step was computed
         self._voted_micro_batches: list[int] = []  # this worker's micro-batches in that step
         self._step_began_s = 0.0
@@ -226,20 +226,21 @@ class Training(Engine):
         member = self.member
         self.state.send_copies(member.step)
         self.speeds.learn(member, member.step, self._speed_reports)
-        if self.member.checkpoints.is_due(member.step):
-            self._write()
+        if member.checkpoints.is_due(member.step):
+            checkpoints.save(member, self.engine.real, self.state.layouts[0])
+            member.checkpoints.finish_saves(member.world())
         member.reach(StepPart.SNAPSHOT)
 
-    def save(self, timeout_s: float | None = None) -> None:
+    def save(self) -> None:
         self.member.checkpoints.keep_last_step()
         self._write()
 
     def _write(self) -> None:
-        """Save the current state, unless that was done. A full disk doesn't end the training. Every worker calls it."""
+        """Save the last step, unless that was done. Every worker calls it."""
         member = self.member
-        if member.checkpoints.saves_at_end and member.step != self._tried_saving_step:
-            checkpoints.save(member, self.engine.real, self.state.layouts[0])
-            self._tried_saving_step = member.step
+        if member.checkpoints.is_unsaved(member.step, member.world()):
+            write = partial(checkpoints.save, member, self.engine.real, self.state.layouts[0])
+            member.checkpoints.write_last(member, write, member.world())
 
     # -- into a view -------------------------------------------------------------------------------------------
 
@@ -309,7 +310,7 @@ class Training(Engine):
             member.set_step(step)
             if not member.restart.checkpoint:
                 member.checkpoints.set_origin(origin, step)
-            self._tried_saving_step = member.step
+            member.checkpoints.set_saved_step(step)
         else:
             choose_denormals(member, Denormals.AUTO)
         optimizers = [self.engine.zero.optimizer]
@@ -347,21 +348,24 @@ class Training(Engine):
 
     def leave_job(self, error: BaseException | None) -> None:
         """Close the member when the script leaves the job; if an error ends the training, save the last step first."""
-        if is_training(self.member) and leaves_good_state(error):
-            self._save_before_failing()
+        if is_failure(error):
+            self._save_before_failing(error)
         leave_with_block(self.member, error)
 
-    def _save_before_failing(self) -> None:
-        """Write this worker's part of the last committed step, unless a recovery has left it without an engine."""
-        member = self.member
-        member.checkpoints.choose_run_folder()
-        member.checkpoints.keep_last_step()
-        is_unsaved = member.checkpoints.saves_at_end and member.step != self._tried_saving_step
-        if is_unsaved and self.engine.real is not None and self.state.layouts:
-            member.checkpoints.stop_estimate.begin_saving()
-            member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
-            self.state.reset_buffers(member.step)
-            checkpoints.save_before_failing(member, self.engine.real, self.state.layouts[0])
+    def save_alone(self) -> None:
+        self._save_before_failing(None)
+
+    def _save_before_failing(self, error: BaseException | None) -> None:
+        """Write this worker's parts of the last committed step, unless a recovery has left it without an engine."""
+
+        def write() -> None:
+            self.state.reset_buffers(self.member.step)
+            checkpoints.save_before_failing(self.member, self.engine.real, self.state.layouts[0])
+
+        has_step = (
+            self.engine.real is not None and self.state.layouts and self.member.step in self.state.layouts[0].digests
+        )
+        save_before_failing(self.member, error, write if has_step else None)
 
 
 def _describe_shares(batch: Batch, size: int) -> str:

@@ -37,7 +37,7 @@ from elaswave.launch.worker import notices
 from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, gpus_of_ranks
 from elaswave.launch.worker.node_client import LOCAL_RANK
 from elaswave.launch.worker.notices import TORCH_SIGNALS
-from elaswave.run.run_folder import current_run_folder
+from elaswave.run.run_folder import current_run_folder, has_begun
 
 if TYPE_CHECKING:
     from elaswave.launch.agent.rendezvous import ElasticRendezvous
@@ -248,7 +248,7 @@ class ElasticAgent(LocalElasticAgent):
             self._enter_job(context, is_new=True)
             return
         if not isinstance(error, Fenced):
-            context.workers.let_end(Deadline(self._stop_timeout_s(context)))
+            context.workers.let_end(self._stop_deadline(context))
             if not context.workers.rounds.needs_job:  # known only when the worker that has failed has told why
                 return
             if context.workers.fall_back_on_probation():
@@ -272,9 +272,12 @@ class ElasticAgent(LocalElasticAgent):
     def _stop_timeout_s(self, context: PerRankContext) -> float:
         return stop_timeout_s(self._handler.settings, current_run_folder(), context.workers.ranks.mailboxes)
 
+    def _stop_deadline(self, context: PerRankContext) -> StopDeadline:
+        return StopDeadline(self._handler.settings, current_run_folder(), mailboxes=context.workers.ranks.mailboxes)
+
     def _leave(self, context: PerRankContext) -> None:
         """Take this node out of the job: let its workers stop within the stop timeout, then kill what is left."""
-        deadline = StopDeadline(self._handler.settings, current_run_folder(), mailboxes=context.workers.ranks.mailboxes)
+        deadline = self._stop_deadline(context)
         received = self._notice.signal or signal.SIGTERM
         view = self._handler.node().view
         is_elastic = not context.workers.rounds.keeps_processes
@@ -290,7 +293,8 @@ class ElasticAgent(LocalElasticAgent):
         context.workers.kill_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
         is_past_training = self._handler.node().is_past_training()
-        self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=is_waiting)
+        at_once = is_waiting and (view is None or not has_begun(current_run_folder()))  # there is no step to save
+        self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=at_once)
         if deadline.passed():
             agent_log.error("not stopped after %.0f s, so killed; see elasticity.leave_timeout_s", deadline.timeout_s)
         if is_interrupt and is_past_training:  # after its training, a script doesn't see the request to leave

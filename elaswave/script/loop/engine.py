@@ -79,7 +79,7 @@ class LoopEngine(EngineHooks):
     def group_with_state(self, world: Group) -> Group:
         return self.loop.workers.group
 
-    def save(self, timeout_s: float | None = None) -> None:
+    def save(self) -> None:
         """Save the state when the job is told to stop, and let the script do so in its own way with `on_stop`."""
         loop = self.loop
         if self.on_stop is None:
@@ -88,8 +88,11 @@ class LoopEngine(EngineHooks):
         if self.on_stop is not None and loop.workers.is_first:
             self.stop_advice = self.on_stop()
 
-    def wait_saved(self, timeout_s: float) -> None:
-        self.loop.saver.wait()
+    def save_alone(self) -> None:
+        self.loop.checkpointing.late_refusal.save_in_recovery()
+
+    def wait_saved(self, timeout_s: float | None = None) -> None:
+        self.loop.saver.wait(timeout_s)
 
     @property
     def loop_number(self) -> int:

@@ -31,7 +31,7 @@ from elaswave.base import files
 from elaswave.config import Config
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import RUN_NAME, is_same_job
-from elaswave.state.checkpoint import lease, remote, storage
+from elaswave.state.checkpoint import lease, progress, remote, storage
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest, check_manifest, read_manifest
 from elaswave.state.checkpoint.remote import is_remote
 
@@ -49,6 +49,19 @@ class UnseenPart(Exception):
         self.folder = folder
 
 
+class PartsApart(NamedTuple):
+    """How to complete a checkpoint whose parts lie on the disks of several nodes, each in the `folder` of that name.
+
+    Attributes:
+        listing: returns what the part with a number lists, on a node that has it.
+        complete: given all listings, writes what the parts lack when they are copied together.
+    """
+
+    folder: Path
+    listing: Callable[[int], str]
+    complete: Callable[[Iterable[str]], None]
+
+
 class WrittenPart(NamedTuple):
     """One worker's files of a checkpoint that isn't complete yet."""
 
@@ -57,6 +70,7 @@ class WrittenPart(NamedTuple):
     num_parts: int
     complete: Callable[[], Outcome]  # for when all are written; raises UnseenPart
     further: tuple[int, ...] = ()  # numbers of later parts that it has written, too
+    apart: PartsApart | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,6 +198,21 @@ def runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path]
     return dict(sorted(runs.items(), key=lambda item: (run_order(item[1]), step_of(item[0])))), incomplete
 
 
+def named_as_checkpoints(parent: Path) -> list[Path]:
+    """Return what has the name of a checkpoint in a folder, without reading any; an upload may be incomplete."""
+    return [parent / name for name in remote.names_in(parent) if _COMPLETE.fullmatch(name)]
+
+
+def has_manifest(folder: Path) -> bool:
+    """Return whether a checkpoint is complete; raises StoreError if its store can't tell."""
+    if not is_remote(folder):
+        return (folder / MANIFEST_FILE).is_file()
+    with contextlib.suppress(FileNotFoundError):
+        remote.read_start(folder / MANIFEST_FILE, 1)
+        return True
+    return False
+
+
 def newest_of_run(parent: Path, run: str | None) -> Path | None:
     return next(reversed(list_checkpoints(parent, run)), None)
 
@@ -295,7 +324,9 @@ def _in_configured_folder(run_folder: Path) -> list[Path]:
 
 def in_run_folder(run_folder: Path) -> list[Path]:
     """Return the checkpoints that a run has written to its own folder, oldest first."""
-    return list_checkpoints(run_folder / SUBFOLDER) or list_checkpoints(run_folder / LAST_SUBFOLDER)
+    return sorted(
+        [*list_checkpoints(run_folder / SUBFOLDER), *list_checkpoints(run_folder / LAST_SUBFOLDER)], key=step_of
+    )
 
 
 def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
@@ -434,6 +465,7 @@ def is_whole_archive(file: Path) -> bool:
 def publish(unfinished: Path, final: Path) -> None:
     """Rename a complete checkpoint to its final name, in place of an older one; one worker does this."""
     files.flush_to_disk(unfinished)
+    progress.note()
     lease.confirm(final)  # raises if another job has taken over the folder
     if final.is_dir():
         remove_replaced(final)
@@ -481,6 +513,7 @@ def _remove_other_attempts(checkpoint: Path) -> None:
 
 def remove(folder: Path) -> None:
     """Delete a checkpoint; it stops being one at once, even if deleting takes long."""
+    progress.note()
     with contextlib.suppress(OSError):
         lease.confirm(folder)  # raises if another job has taken over the folder
         if is_remote(folder):
@@ -525,8 +558,9 @@ def write_new_file(path: Path, content: Callable[[IO[bytes]], object]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     _write_to(path, content)
     files.flush_to_disk(path)
+    progress.note()
 
 
 def _write_to(path: Path, content: Callable[[IO[bytes]], object]) -> None:
     with path.open("wb") as file:
-        content(file)
+        progress.write_into(file, content)

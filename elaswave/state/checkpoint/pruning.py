@@ -8,15 +8,17 @@ from collections.abc import Callable
 from pathlib import Path
 
 from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import storage
 from elaswave.state.checkpoint.folders import (
     AUTO,
     LAST_SUBFOLDER,
     SUBFOLDER,
-    in_run_folder,
+    has_manifest,
+    named_as_checkpoints,
     remove,
     remove_unfinished,
+    run_of,
     run_order,
-    runs_by_checkpoint,
     step_of,
     write_file,
 )
@@ -46,42 +48,64 @@ def take_over(origin: Path, run_folder: Path) -> None:
 
 
 def _taken_over(run_folder: Path) -> list[Path]:
-    """Return the checkpoints of the earlier runs that a run continues, oldest first; see `take_over`."""
+    """Return the checkpoints of the earlier runs that a run continues; see `take_over`."""
     checkpoints = list[Path]()
     with contextlib.suppress(OSError, ValueError):
         while True:
             earlier = run_folder.with_name((run_folder / CONTINUES_FILE).read_text())
-            if run_order(earlier.name) >= run_order(run_folder.name) or not (left := in_run_folder(earlier)):
+            left = [*named_as_checkpoints(earlier / SUBFOLDER), *named_as_checkpoints(earlier / LAST_SUBFOLDER)]
+            if run_order(earlier.name) >= run_order(run_folder.name) or not left:
                 break
             checkpoints[:0] = left
             run_folder = earlier
     return checkpoints
 
 
-def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda step, newest: False) -> None:
+def prune(
+    written: Path,
+    keep: int,
+    stays: Callable[[int, int], bool] = lambda step, newest: False,
+    milestones: set[Path] | None = None,
+) -> None:
     """Delete all but the newest `keep` checkpoints of the training that has just `written` one, and unfinished ones.
 
-    `stays`, given a checkpoint's step and the newest one, spares further ones. Later steps always stay: the writer may
-    have been suspended, while the job has continued without it.
+    Later steps always stay: the writer may have been suspended, while the job has continued without it.
+
+    Args:
+        stays: given a checkpoint's step and the newest one, spares further ones, whose manifests aren't read.
+        milestones: those that earlier calls have found by their manifests; this call adds to them.
     """
-    parent = written.parent
-    runs = runs_by_checkpoint(parent)[0]
-    if written not in runs:  # it is being replaced, or was pruned by a later one
+    if not has_manifest(written):  # it is being replaced, or was pruned by a later one
         return
+    milestones = set() if milestones is None else milestones
+    parent = written.parent
     newest = step_of(written)
+    renames = storage.renames(parent)
     taken_over = _taken_over(parent.parent) if parent.name in (SUBFOLDER, LAST_SUBFOLDER) else []
-    older = sorted((path for path in [*taken_over, *runs] if step_of(path) < newest), key=step_of)
-    for old in [*older, written][:-keep]:
-        is_own = runs.get(old) == runs[written] is not None
-        if not stays(step_of(old), newest) and _is_superseded(old, written, is_own=is_own):
+    older = [path for path in [*taken_over, *named_as_checkpoints(parent)] if step_of(path) < newest]
+    num_newer = 1
+    for old in sorted(older, key=step_of)[::-1]:
+        is_spared = num_newer < keep or old in milestones or stays(step_of(old), newest)
+        if is_spared and num_newer > keep:  # an earlier call has seen whether it is complete
+            continue
+        if has_manifest(old):
+            num_newer += 1
+            if not is_spared and _is_superseded(old, written, milestones):
+                remove(old)
+        elif not renames and old.parent == parent:  # an interrupted upload
             remove(old)
-    remove_unfinished(parent, before=newest)
+    if renames:
+        remove_unfinished(parent, before=newest)
 
 
-def _is_superseded(older: Path, newer: Path, *, is_own: bool) -> bool:
+def _is_superseded(older: Path, newer: Path, milestones: set[Path]) -> bool:
     """Return whether a checkpoint is known to be no milestone, and of the same run or training as a newer one."""
     try:
         manifest = read_manifest(older)
-        return not manifest.is_milestone and (is_own or read_manifest(newer).continues(manifest))
+        if manifest.is_milestone:
+            milestones.add(older)
+            return False
+        is_own = older.parent == newer.parent and manifest.run == run_of(newer)
+        return is_own or read_manifest(newer).continues(manifest)
     except ConfigError:
         return False

@@ -12,12 +12,14 @@ import re
 import shutil
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import batched
 from pathlib import Path
 from typing import IO, Any
 
 from elaswave.base import files
 from elaswave.errors import ElasWaveError
+from elaswave.state.checkpoint import progress
 
 REQUESTS_AT_ONCE = 20  # fsspec would start over a thousand, which time out in the queue for a connection
 
@@ -54,7 +56,7 @@ def write(target: Path, content: Callable[[IO[bytes]], object]) -> None:
     with accessing(target, "written"):
         file = _in_folder(target, lambda: destination.fs.open(upload_path.path, "wb"))
     try:
-        content(file)
+        progress.write_into(file, content)
         with accessing(target, "written"):
             file.close()
             if not is_object_store:
@@ -94,7 +96,7 @@ def copy(source: Any, target: Any) -> None:
                 target.fs.cp_file(source.path, target.path)
                 return
         with source.open("rb") as reading, target.open("wb") as writing:
-            shutil.copyfileobj(reading, writing)
+            progress.write_into(writing, partial(shutil.copyfileobj, reading))
 
     with accessing(target, "written"):
         _in_folder(target, copy_file)

@@ -10,7 +10,7 @@ Format: https://docs.pytorch.org/docs/stable/distributed.checkpoint.html
 import hashlib
 import json
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -31,9 +31,9 @@ from torch.distributed.checkpoint.storage import WriteResult
 
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range
-from elaswave.state.checkpoint import folders, remote, storage, uploads
+from elaswave.state.checkpoint import folders, progress, remote, storage, uploads
 from elaswave.state.checkpoint.archives import check_pieces, reading
-from elaswave.state.checkpoint.folders import METADATA, Outcome, UnseenPart, WrittenPart
+from elaswave.state.checkpoint.folders import METADATA, Outcome, PartsApart, UnseenPart, WrittenPart
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest
 from elaswave.state.checkpoint.partial_reads import open_for_pieces, read_elements
 from elaswave.state.checkpoint.verified_reads import read_metadata
@@ -118,7 +118,7 @@ def write_part(folder: Path, part: int, shard: Sequence[Piece], prefix: str = ""
     `prefix` leads from the checkpoint to `folder`. OSError can also mean that others have finished the checkpoint
     without this part.
     """
-    name = f"__{part}_0.distcp"
+    name = _tensors_file(part)
     rows = list[StoredPiece]()
 
     def write_pieces(file: IO[bytes]) -> None:
@@ -134,12 +134,17 @@ def write_part(folder: Path, part: int, shard: Sequence[Piece], prefix: str = ""
     return sum(row.num_bytes for row in rows)
 
 
+def _tensors_file(part: int) -> str:
+    return f"__{part}_0.distcp"
+
+
 def part_file(part: int) -> str:
     return f"part-{part}.json"
 
 
 def read_part(folder: Path, part: int) -> list[StoredPiece]:
     """Return the listing of a part; raises UnseenPart unless its pieces are there, too."""
+    progress.note()
     try:
         with remote.accessing(folder):
             listing = (folder / part_file(part)).read_bytes()
@@ -303,8 +308,7 @@ def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path
     if part.index == 0:
         shard += buffer_pieces(part.buffers)
     step = part.manifest.step
-    # All writers of this checkpoint derive the same name, and so meet in one folder.
-    attempt = hashlib.sha256(repr((part.writers, step, final.name)).encode()).hexdigest()[:12]
+    attempt = _attempt_of(part, final)
     part = replace(part, manifest=replace(part.manifest, attempt=attempt))
     if storage.renames(final.parent):
         folder, prefix, publish = folders.unfinished_path(final.parent, step, attempt), "", _publish_by_rename
@@ -326,8 +330,45 @@ def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path
         try_publish()
         return published
 
-    written = WrittenPart(attempt, part.index, part.manifest.num_parts, complete)
+    def listing(number: int) -> str:
+        return (folder / part_file(number)).read_text()
+
+    apart = None if prefix else PartsApart(folder, listing, partial(_complete_apart, part, folder))
+    written = WrittenPart(attempt, part.index, part.manifest.num_parts, complete, apart=apart)
     return Outcome(step=step, num_bytes=num_bytes, part=written)
+
+
+def write_parts(parts: Sequence[tuple[CheckpointPart, Mapping[str, torch.Tensor]]], final: Path) -> Outcome:
+    """Write several parts of a checkpoint with their tensors, as a survivor does for failed workers; see `write`."""
+    outcomes = [write(part, tensors, final) for part, tensors in parts]
+    first = next((outcome for outcome in outcomes if outcome.path), outcomes[0])
+    written = first.part and first.part._replace(further=tuple(part.index for part, _ in parts[1:]))
+    return replace(first, part=written, num_bytes=sum(outcome.num_bytes for outcome in outcomes))
+
+
+def _attempt_of(part: CheckpointPart, final: Path) -> str:
+    """Return the name that all writers of a checkpoint derive, and by which they meet in one folder."""
+    return hashlib.sha256(repr((part.writers, part.manifest.step, final.name)).encode()).hexdigest()[:12]
+
+
+def is_begun(part: CheckpointPart, final: Path) -> bool:
+    """Return whether some worker has begun to write this part, or has completed its checkpoint."""
+    attempt = _attempt_of(part, final)
+    places = (
+        folders.unfinished_path(final.parent, part.manifest.step, attempt),
+        uploads.data_folder(final, attempt),
+        final,
+    )
+    return any(_tensors_file(part.index) in remote.names_in(place) for place in places)
+
+
+def _complete_apart(part: CheckpointPart, folder: Path, listings: Iterable[str]) -> None:
+    """Write the metadata and the manifest of a checkpoint whose other parts this node doesn't see."""
+    metadata = metadata_of([StoredPiece(*row) for listing in listings for row in json.loads(listing)])
+    if why := why_incomplete(metadata, part.spans):
+        raise ValueError(why)
+    write_metadata(folder, metadata)
+    folders.write_file(folder / MANIFEST_FILE, part.manifest.to_json())
 
 
 def _has_all_parts(part: CheckpointPart, folder: Path) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from elaswave.state.checkpoint import folders, lease, remote
+from elaswave.state.checkpoint import folders, lease, progress, remote
 from elaswave.state.checkpoint.folders import DATA_PREFIX
 from elaswave.state.checkpoint.manifests import MANIFEST_BYTES_MAX, MANIFEST_FILE
 
@@ -49,6 +49,7 @@ def publish(
         if not _set_aside(final, outdated, older) and _manifest_in(final) == manifest:
             return False
     for name in names:
+        _note_copying(data / name)
         bring_up(data / name, final / name)
     for name, content in contents.items():
         remote.write_bytes(final / name, content)
@@ -59,6 +60,12 @@ def publish(
             remote.delete(final / name)
     folders.remove_replaced(final)
     return True
+
+
+def _note_copying(file: Path) -> None:
+    """Allow for the size of a file that the store is about to copy, which shows no progress."""
+    with remote.accessing(file):
+        progress.note(file.stat().st_size)
 
 
 def _manifest_in(folder: Path) -> bytes | None:
@@ -77,6 +84,7 @@ def _set_aside(final: Path, names: Collection[str], manifest: bytes) -> bool:
     for name in names:
         if name != MANIFEST_FILE:
             with suppress(FileNotFoundError):
+                _note_copying(final / name)
                 remote.copy(final / name, aside / name)
     if _manifest_in(final) != manifest:
         folders.remove(aside)

@@ -140,7 +140,7 @@ def test_without_a_complete_group_and_a_replacement_the_last_step_is_saved(start
     faults = fault([0], "backward", 7)
     with MiniJob(starter, folder, workers=2, config=CONFIG, faults=faults, overrides=[TENSOR, *settings]) as job:
         wait_until(lambda: job.ended(1) and not job.running)
-    assert "no group of 2 workers is complete, and no replacement came. The job ends after step 6" in job.log()
+    assert "no group of 2 workers is complete, and no replacement has come within 2.00 s. The job ends after step 6" in job.log()
     saved = folder / "last/step-00000006"
     assert read_manifest(saved).digest == one_group[1][6]
     state, expected = (read_parameters(path, ["exp_avg"]) for path in (saved, checkpoint(one_group[0], 6)))

@@ -113,7 +113,7 @@ def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
         if not views.newer:
             raise DeadlineExceeded("not yet")
 
-    job.client = SimpleNamespace(wait_view=look, coming_ranks=(2,), node_id="a", node_signal=0)
+    job.client = SimpleNamespace(wait_view=look, coming_ranks=(2,), node_id="a", node_signal=0, is_leaving=False)
     monkeypatch.setattr(waiting, "gather_json", lambda group, row: [row, row_of_other(next(told), row[2])])
     return job
 
@@ -122,6 +122,12 @@ def test_the_view_is_entered_once_all_have_it(monkeypatch: pytest.MonkeyPatch):
     job = job_of([3, 3, 3, 4], monkeypatch)
     assert ReplacementWait.to_save_time(job, 10.0).next_view() == BACK
     assert job.agreed_epoch == 4
+
+
+def test_a_leave_ends_a_wait_that_only_saves_time(monkeypatch: pytest.MonkeyPatch):
+    job = job_of([3], monkeypatch)
+    job.client.is_leaving = True
+    assert ReplacementWait.to_save_time(job, 10.0).next_view() is None
 
 
 def test_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch):

@@ -42,7 +42,7 @@ class Survivor:
 @pytest.mark.parametrize(("rank", "num_lines", "waits_s"), [(0, 2, [None, 2.0]), (1, 0, [2.0])])
 def test_the_first_tells_of_a_wait_and_all_record_its_end(monkeypatch, rank, num_lines, waits_s):
     survivor = Survivor(monkeypatch, rank)
-    assert survivor.wait.review("why") == (4, "", False)
+    assert survivor.wait.review("why") == (4, "", False, (), 0.0)
     survivor.now_s += 2
     survivor.other["waited_s"] = 2.0
     survivor.wait.review("why")

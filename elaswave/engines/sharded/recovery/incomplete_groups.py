@@ -44,6 +44,7 @@ class IncompleteGroups(EngineComponent[ShardedTraining]):
 
     plan: RestorePlan | None = None
     members: tuple[str, ...] = ()
+    _is_alone = False  # the job ends in a recovery, in which the survivors can't agree on a plan
     _node_ids = frozenset[str]()  # the job's nodes when all groups were last complete
 
     @property
@@ -63,10 +64,25 @@ class IncompleteGroups(EngineComponent[ShardedTraining]):
         self.plan = None
         self._node_ids = frozenset(self._engine.shards.snapshots.nodes())
 
+    def give_up(self) -> None:
+        """Have this worker write the parts of failed workers from its snapshot, without asking the other survivors."""
+        self._is_alone = True
+
+    def _parts_left_to_this(self) -> AssignedParts:
+        """Return the shards of the last snapshot of which this worker is the first living holder; owners come first."""
+        snapshot = self._engine.shards.committed()
+        workers = self._engine.shards.sharded_for
+        alive = {*self._member.client.newest_view.worker_ids(), self._loop.workers.own_id}
+        writers = dict[int, str]()
+        for owner, holder in (*((rank, rank) for rank in range(len(workers))), *snapshot.routes):
+            if workers[holder] in alive:
+                writers.setdefault(snapshot.grid.shard_id_of(owner), workers[holder])
+        return AssignedParts([shard for shard in snapshot.shards if writers.get(shard) == self._loop.workers.own_id], 0)
+
     def assigned_checkpoint_parts(self) -> AssignedParts | None:
-        """Return the checkpoint parts that this worker writes while a model-parallel group is incomplete, else None."""
+        """Return the checkpoint parts that this worker writes while others are missing; None if it writes its own."""
         if self.plan is None:
-            return None
+            return self._parts_left_to_this() if self._is_alone else None
         numbers = [
             shard_id for shard_id, writer_id in enumerate(self.plan.servers) if writer_id == self._loop.workers.own_id
         ]

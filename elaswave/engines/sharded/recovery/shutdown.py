@@ -24,9 +24,8 @@ class Shutdown(EngineComponent[ShardedCore]):
         """Write the committed snapshot, also if checkpoints are off; all workers call this."""
         with suppress(PeerLost):
             self._loop.ranks.sharded.collect_before_end()
-        self._loop.saver.write_last_step()
         with suppress(PeerLost):
-            self._loop.saver.finish_saves(self._loop.workers.group)
+            self._member.checkpoints.write_last(self._member, self._loop.saver.write_step, self._loop.workers.group)
             self._loop.workers.group.barrier()  # no worker exits before all have written, as its exit ends the others
 
     def stop_with_error(self, why: str) -> NoReturn:

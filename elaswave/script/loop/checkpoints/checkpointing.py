@@ -1,6 +1,7 @@
 """Decides when a training loop saves its state."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from elaswave.base import omissions
@@ -60,15 +61,17 @@ class Checkpointing:
             if loop.saver.in_background:
                 self._write_state(lambda: loop.saver.start_saving(loop.status.weights_digest))
             else:
-                self._save_now()
+                self._write_state(loop.saver.write_step)
+                loop.member.checkpoints.finish_saves(loop.workers.group)
 
         loop.workers.run_together(attempt)
 
     def save_last(self) -> None:
         """Save the state when no further step follows, if checkpoints are on and it is not saved yet."""
         loop = self._loop
-        if loop.member.checkpoints.is_unsaved(loop.member.step, loop.workers.group, loop.saver.timeout_s):
-            self._save_now()
+        if loop.member.checkpoints.is_unsaved(loop.member.step, loop.workers.group):
+            write = partial(self._write_state, loop.saver.write_step)
+            loop.member.checkpoints.write_last(loop.member, write, loop.workers.group)
         loop.member.ownership.check()
         if loop.workers.is_first:
             loop.member.checkpoints.drop_older()
@@ -86,10 +89,6 @@ class Checkpointing:
         may_be_saved = self._loop.member.checkpoints.saves_at_end or this_worker.is_unedited
         if may_be_saved and self.values_at_end is None:
             self.keep_values()
-
-    def _save_now(self) -> None:
-        self._write_state(self._loop.saver.write_last_step)
-        self._loop.saver.finish_saves(self._loop.workers.group)
 
     def _write_state(self, write: Callable[[], None]) -> None:
         """Gather the ranks' variables and the state, and call `write` on the workers that write checkpoints.

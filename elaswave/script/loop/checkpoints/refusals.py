@@ -17,7 +17,8 @@ fails after a training loop, it saves in any case. What is saved depends on the 
 import sys
 import time
 import weakref
-from contextlib import suppress
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -25,7 +26,7 @@ from elaswave.base import omissions
 from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.checkpoint_writer import describe_failure
-from elaswave.core.ending import leaves_good_state
+from elaswave.core.standstill import Standstill, Way, choose_way
 from elaswave.core.waiting import POLL_S
 from elaswave.errors import ConfigError, DeadlineExceeded, ElasWaveError, LaunchError, NumericsError
 from elaswave.launch.command import short_path
@@ -43,6 +44,7 @@ FAILED_FILE = "failed"  # in the run folder: the script has raised an error in a
 VERDICT_S = 2.0  # how long a worker with an error waits to hear that the job ends; the others wait as long for it
 CHANGE_REFUSED = "Change what is refused, and continue with"
 MEND_ERROR = "If the job ends with this error, mend it, and continue with"
+RESUME = "To resume"
 WEIGHTS_FILE = "weights.pt"
 
 
@@ -78,27 +80,50 @@ class LateRefusal:
 
         The cause may be a refusal (elaswave rejects the script as not elastic) or an error, here or in another worker.
         """
-        loop = self._loop
-        member = loop.member
-        has_state = loop.status.step_is_abandoned or not loop.is_catching_up
-        if self._is_done or not (has_state and member.has_committed_step):
-            return
-        if not leaves_good_state(error) or (member.has_left and isinstance(error, SystemExit)):
-            return
+        member = self._loop.member
         settings = member.config.checkpoint
         is_wanted = bool(settings.every_steps) or settings.save_last or omissions.is_of_bookkeeping(error)
-        if member.run_folder is None and not is_wanted:
+        if member.run_folder is not None or is_wanted:
+            if isinstance(error, ElasWaveError):
+                is_wanted = True
+            elif this_worker.is_unedited:
+                is_wanted = member.step >= FALLBACK_STEPS_MAX
+        has_state = self._has_state and not (member.has_left and isinstance(error, SystemExit))
+        standstill = Standstill(error=error, has_state=has_state, is_unsaved=not self._is_done, is_wanted=is_wanted)
+        if choose_way(standstill) is Way.END:
             return
-        try:
-            folder = member.checkpoints.choose_run_folder()
-            folder.mkdir(parents=True, exist_ok=True)
+        with _telling_failure():
+            folder = self._make_run_folder()
             if isinstance(error, ElasWaveError):
                 self._save_after_refusal(folder, error)
-            elif member.step >= FALLBACK_STEPS_MAX if this_worker.is_unedited else is_wanted:
+            else:
                 self._is_done = True
                 self._save_after_error(folder, error)
-        except Exception as failure:  # it must not hide the script's error
-            worker_log.error(f"the state could not be saved: {describe_failure(failure)}")
+
+    def _make_run_folder(self) -> Path:
+        folder = self._loop.member.checkpoints.choose_run_folder()
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder
+
+    def save_in_recovery(self) -> None:
+        """Save the last state, as the job stops or gives up while it lacks workers."""
+        member = self._loop.member
+        settings = member.config.checkpoint
+        is_wanted = bool(settings.every_steps) or settings.save_last
+        if (
+            choose_way(Standstill(has_state=self._has_state, is_unsaved=not self._is_done, is_wanted=is_wanted))
+            is Way.SAVE
+        ):
+            self._is_done = True
+            self._remedy = RESUME
+            with _telling_failure():
+                folder = self._make_run_folder()
+                self._save_own_part(folder, is_first=_create(self._saved_file(folder)))
+
+    @property
+    def _has_state(self) -> bool:
+        loop = self._loop
+        return loop.member.has_committed_step and (loop.status.step_is_abandoned or not loop.is_catching_up)
 
     def _save_after_refusal(self, folder: Path, error: ElasWaveError) -> None:
         """Save the last state if the job ends because the script was rejected as not elastic, or has failed elsewhere.
@@ -236,9 +261,19 @@ class LateRefusal:
         kept = self._loop.kept
         saved = "the sharded state can't be saved after its job has ended"
         if not any(is_sharded(parameter) for module in kept.modules for parameter in module.parameters()):
-            kept_file.save(path, [module.state_dict() for module in kept.modules])
+            weights = [module.state_dict() for module in kept.modules]
+            self._loop.member.checkpoints.watch(partial(kept_file.save, path, weights))
             saved = f"the trained weights are in {short_path(path)}, as a list with the state_dict of each model"
         worker_log.error(f"{saved}. {self._loop.member.checkpoints.advice()}")
+
+
+@contextmanager
+def _telling_failure() -> Generator[None]:
+    """Log the error of a save in place of raising it, as it must not hide the error that ends the job."""
+    try:
+        yield
+    except Exception as failure:
+        worker_log.error(f"the state could not be saved: {describe_failure(failure)}")
 
 
 def _save_if_alive(reference: weakref.ref[LateRefusal], error: BaseException) -> None:

@@ -13,9 +13,11 @@ from elaswave.base.device import CPU, never_used_memory
 from elaswave.base.device_copies import record_event
 from elaswave.base.log import log
 from elaswave.communicator.group import Group
+from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.checkpoints import Content, find_undamaged, print_origin
 from elaswave.core.member import Member
 from elaswave.core.same_training import changed_settings, check_saved_options, optimizer_settings, why_other_training
+from elaswave.errors import Fenced, PeerLost
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Checkpoint
@@ -66,38 +68,46 @@ class StateSaver:
         """Whether this worker has a part of the state that no other worker writes."""
         return True
 
-    @property
-    def timeout_s(self) -> float:
-        """The time limit for one checkpoint. The others wait twice as long for this worker."""
-        return self._member.config.elasticity.collective_timeout_s / 2
-
-    def write_last_step(self) -> None:
+    def write_step(self) -> None:
         """Write a checkpoint of the last step, unless that was done.
 
         A full disk or a state that can't be stored doesn't end the training.
         """
         step = self._member.step
         self.wait()
-        if self._checkpoints.saved_step != step:
-            self._checkpoints.write(step, self._write_state)
-
-    def finish_saves(self, group: Group) -> None:
-        """Wait until each of the job's checkpoints is complete or has failed; all members call this."""
-        self._checkpoints.finish_saves(group, self.timeout_s)
+        self._checkpoints.abandon_writes()
+        if self._checkpoints.saved_step == step:
+            return
+        try:
+            content = self._content()
+        except PeerLost, Fenced:
+            raise
+        except Exception as error:  # the script's `state_dict` may raise anything
+            self._checkpoints.note_problem(step, describe_failure(error))
+        else:
+            self._checkpoints.write(step, content)
 
     def save(self) -> None:
-        """Write the last step before this worker ends with an error."""
-        self.write_last_step()
-        self._checkpoints.tell_own_problems()
+        """Write the last step without the other workers, before this one ends."""
+        self._checkpoints.write_last(self._member, self.write_step)
 
     def write(self, path: Path) -> None:
         """Write the state where the script wants it; errors are raised."""
-        outcome = self._write_state(path)
+        outcome = self._checkpoints.watch(partial(self._content(), path))
         self._member.recorder.emit(Checkpoint, step=outcome.step, path=str(path), bytes=outcome.num_bytes)
 
-    def _write_state(self, path: Path) -> Outcome:
+    def _content(self) -> Content:
+        """Return a function that writes the present state, without a copy; any thread may call it."""
+        device = self._device
         state = self._state()
-        return kept_file.write(state, self._manifest(self._kept.digest(), state), path)
+        manifest = self._manifest(self._kept.digest(), state)
+
+        def write_state(path: Path) -> Outcome:
+            if device != CPU:
+                torch.accelerator.set_device_index(device.index)  # every thread has its own
+            return kept_file.write(state, manifest, path)
+
+        return write_state
 
     # -- in the background -------------------------------------------------------------------------------------
 
@@ -179,8 +189,8 @@ class StateSaver:
         # The reports belong to the step in progress; entry 0 is about the job's own series of checkpoints.
         self._checkpoints.learn(self._member.step + 1, [report[0] for report in reports], informs_user=informs_user)
 
-    def wait(self) -> None:
-        self._checkpoints.wait(self.timeout_s)
+    def wait(self, timeout_s: float | None = None) -> None:
+        self._checkpoints.wait(timeout_s)
         self._checkpoints.poll()
 
     # -- which training it is ----------------------------------------------------------------------------------
