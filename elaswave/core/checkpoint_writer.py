@@ -16,13 +16,13 @@ from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json
 from elaswave.core.checkpoint_outcomes import CheckpointOutcomes, PartReport, PartState, SaveReport, decide
+from elaswave.core.writing import Writing
 from elaswave.errors import ElasWaveError, Fenced, PeerLost
 from elaswave.run.event_fields import UNSAVED, Checkpoint
 from elaswave.run.events import Recorder
 from elaswave.run.telling import tell_error, tell_warning
-from elaswave.state.checkpoint import storage
+from elaswave.state.checkpoint import progress, storage
 from elaswave.state.checkpoint.folders import Outcome, UnseenPart, WrittenPart
-from elaswave.state.checkpoint.progress import Writing
 
 STILL_WRITING = "the one before is still being written"
 OPEN_MAX = 4  # checkpoints that may wait for their parts to reach the worker that publishes them
@@ -110,6 +110,19 @@ class CheckpointWriter:
             writing.is_abandoned = self._has_stalled = True
             raise TimeoutError(_stalled(self.patience.quiet_max_s))
         return writing.result()
+
+    def call_patiently(self, write: Callable[[], object]) -> None:
+        """Call `write` in this thread, as the script's own values may need; others wait while it makes progress."""
+        told_s = SYSTEM.monotonic()
+
+        def on_progress(_: int) -> None:
+            nonlocal told_s
+            if (seconds := SYSTEM.monotonic() - told_s) >= FINISH_POLL_S:
+                told_s += seconds
+                self.patience.on_wait(seconds)
+
+        with progress.listener.set(on_progress):
+            write()
 
     def _wait_a_moment(self, writing: Writing[Any]) -> None:
         began_s = SYSTEM.monotonic()

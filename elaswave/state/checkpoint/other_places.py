@@ -5,9 +5,8 @@ import stat
 import tempfile
 from pathlib import Path
 
+from elaswave.base.files import PRIVATE_FOLDER
 from elaswave.state.checkpoint.folders import LAST_SUBFOLDER
-
-PRIVATE = 0o700
 
 
 def in_run_folder(failed: Path, run_folder: Path | None) -> Path | None:
@@ -21,8 +20,8 @@ def make_temporary(name: str) -> Path:
     Raises OSError if it can't be made, or if something else has that name.
     """
     folder = Path(tempfile.gettempdir(), f"elaswave-{name}")
-    folder.mkdir(PRIVATE, exist_ok=True)
+    folder.mkdir(PRIVATE_FOLDER, exist_ok=True)
     status = folder.lstat()
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o777 & ~PRIVATE:
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o777 & ~PRIVATE_FOLDER:
         raise PermissionError(f"{folder} is not a private folder of this user")
     return folder

@@ -164,7 +164,8 @@ class Files:
         """Write a value, with the scales of the gradient sums added to each optimizer state in it."""
         position = position_for_script(self._loop)
         steps_done = position["step"] - position["before"]
-        kept_file.save(path, with_scales(value, steps_done, position["exponents"], self._loop.kernels.attention))
+        value = with_scales(value, steps_done, position["exponents"], self._loop.kernels.attention)
+        self._loop.member.checkpoints.call_patiently(partial(kept_file.save, path, value))
 
     def state(self) -> dict[str, Any]:
         """Return where and how often `save` has written values, so that a new worker can find those files."""
