@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.base.background_writes import background
+from elaswave.base.files import BY_UMASK
 
 WITNESS_FOLDER = "witness"
 
@@ -56,7 +57,7 @@ def _create(path: Path, owner: str) -> bool | None:
         return None
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, BY_UMASK)
     except FileExistsError:
         return False
     with suppress(OSError), os.fdopen(descriptor, "w") as file:  # only the file's existence counts

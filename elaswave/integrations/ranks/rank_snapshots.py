@@ -32,7 +32,14 @@ from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.integrations.ranks.schedules import Schedules
 from elaswave.integrations.ranks.variable_samples import VariableSamples
 from elaswave.script.loop.core import LoopCore
-from elaswave.script.variables.capture.records import Capture, RankValues, as_bytes, as_tensor, values_of
+from elaswave.script.variables.capture.records import (
+    Capture,
+    RankValues,
+    as_bytes,
+    as_tensor,
+    values_of,
+    without_secrets,
+)
 from elaswave.script.variables.changes import format_paths
 from elaswave.state import states
 
@@ -476,7 +483,7 @@ class RankSnapshots:
         paths = {rank: folder / str(rank) for rank in range(ranks.size)}
         folder.mkdir(exist_ok=True)
         for rank in known.keys() & {ranks.own, *ranks.missing}:
-            write_file(paths[rank], known[rank], is_private=True)
+            write_file(paths[rank], as_bytes(without_secrets(as_tensor(known[rank]))))
         deadline = Deadline(patience_s)
         while not (deadline.passed() or all(map(Path.exists, paths.values()))):
             time.sleep(POLL_S)
