@@ -73,6 +73,10 @@ class PipelineCalls:
             raise ConfigError(call, "no model", "call job.pipeline(model, dataset) first")
         return engine
 
+    def _script_seed(self) -> int | None:
+        """Return the seed that a script has given torch; None without one."""
+        return None
+
     def pipeline(
         self, model: object, dataset: Dataset | Source, *, loss: LossSum | None = None, collate: Collate | None = None
     ) -> ModelHandle:
@@ -97,7 +101,7 @@ class PipelineCalls:
         """
         engine = self._layers_to_train("job.pipeline", needs_model=False)
         self._given += [model, dataset]
-        return ModelHandle(engine, model, dataset, loss=loss, collate=collate)
+        return ModelHandle(engine, model, dataset, loss=loss, collate=collate, script_seed=self._script_seed())
 
     def shard(
         self,

@@ -23,6 +23,7 @@ from elaswave.launch.worker import successor
 from elaswave.launch.write_sandbox.entry import sandbox_if_successor
 from elaswave.reports.trackers import Logger
 from elaswave.run.events import Recorder
+from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.loop.checkpoints.position import position_for_script
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.outside_training import OutsideTraining
@@ -148,6 +149,9 @@ class Job(PipelineJob):
             return False
         loop: Loop | None = getattr(member.engine, "loop", None)
         return member.view is not None if loop is None else loop.status.index >= 0
+
+    def _script_seed(self) -> int | None:
+        return seed if (seed := torch.initial_seed()) < SCRIPT_SEED_LIMIT else None
 
     def _attempt_maker(self, engine: PipelineEngine) -> Callable[[], Attempt]:
         """Return the maker of a script's attempts, with which its variables and its own work survive a failure."""

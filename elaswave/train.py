@@ -39,7 +39,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _train(argv: Sequence[str]) -> None:
     """Load and complete the config of the command line, and train."""
     from elaswave.config import load_command
-    from elaswave.engines.pipeline.models.completion import complete
+    from elaswave.engines.pipeline.data.completion import complete
     from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
     from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, create, current_run_folder, parent_of_runs
 
@@ -58,16 +58,20 @@ def _train(argv: Sequence[str]) -> None:
 
 def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> float:
     """Join the job, train all steps, and return the last loss. Each step is repeated until it is committed."""
+    from elaswave.config.readers import unread
     from elaswave.core import joining
-    from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+    from elaswave.engines.pipeline.build import optimizer_maker, schedule_of, unread_by_optimizer
+    from elaswave.engines.pipeline.data.completion import complete
     from elaswave.engines.pipeline.footprint import check_size, refusing_lack_of_memory
     from elaswave.engines.pipeline.later_data import LaterData, OpenTasks
     from elaswave.engines.pipeline.models.build import build_model
-    from elaswave.engines.pipeline.models.completion import complete
     from elaswave.handles import PipelineJob
     from elaswave.run.run_folder import current_run_folder
+    from elaswave.state.checkpoint.stored_settings import refuse_unread
 
     config = complete(config, current_run_folder())
+    settings = [*unread(config, config.readers), *unread_by_optimizer(config.optimizer)]
+    refuse_unread(settings, config, current_run_folder(), _tell_once)
     with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job, refusing_lack_of_memory(config):
         job.member.checkpoints.keep_last_step()
         check_size(config, is_on_cpu=job.member.device_kind == "cpu")
@@ -86,7 +90,7 @@ def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | No
 
 
 def _tell_once(line: str) -> None:
-    """Print a line about the data on one worker, unless the launcher has done so."""
+    """Print a line about the config on one worker, unless the launcher has done so."""
     from elaswave.run.telling import is_followed
 
     if os.environ.get("RANK", "0") == "0" and not is_followed():

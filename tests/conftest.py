@@ -130,6 +130,11 @@ def _every_test_is_a_script_of_its_own() -> Iterator[None]:
         status.this_worker.__init__()
     if exit_report := sys.modules.get("elaswave.launch.worker.exit_report"):
         exit_report.on_uncaught_error = None
+    if readers := sys.modules.get("elaswave.config.readers"):
+        readers._reads.clear()
+        readers.watch(sys.modules["elaswave.config"].Config, is_on=True)
+    if torch := sys.modules.get("torch"):  # a script's seed counts, and this is none
+        torch.default_generator.manual_seed(1 << 62)
 
 
 @pytest.fixture(autouse=True)

@@ -261,8 +261,7 @@ NAMES_OF_FRAMEWORKS = {  # `model.name = "deepspeed"` is stored in runs, and mar
     "elaswave/core/member.py": {
         "DEEPSPEED_MODEL_NAME",
         "the DeepSpeed engine uses the built-in transport; leave this out",
-    },
-    "elaswave/launch/worker/unused_settings.py": {"DEEPSPEED_MODEL_NAME"},
+    }
 }
 
 

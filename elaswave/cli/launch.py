@@ -13,6 +13,7 @@ from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.base.files import write_file
 from elaswave.base.formatting import counted
+from elaswave.base.log import log
 from elaswave.base.redaction import learn_settings
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, workers_per_agent
@@ -22,8 +23,9 @@ from elaswave.cli.run import job_variables
 from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file, load_job
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
+from elaswave.config.readers import unread
+from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.data.job_files import num_present, with_tasks
-from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.planner.scheduler import check_workers
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
@@ -36,6 +38,7 @@ from elaswave.run.telling import FOLLOWED_VARIABLE
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import check_manifest, read_manifest
+from elaswave.state.checkpoint.stored_settings import refuse_unread
 lazy from elaswave.engines.deepspeed.settings import overrides_of
 
 REMEDY_BY_SUFFIX = {
@@ -94,7 +97,12 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     )
     is_auto = config.checkpoint.resume == folders.AUTO  # then earlier runs may say how the data are to be read
     run = run_folder.future_folder(parent, config.run.name) if is_auto else None
+    refuse_unread(unread(config, config.readers), config, run, log.warning)
+    had_length = "sequence_length" in config.model.model_fields_set
     config = complete(config, run)
+    if "sequence_length" in config.model.model_fields_set and not had_length:  # so that no worker has to find it
+        say(f"samples have up to {config.model.sequence_length:,} tokens; model.sequence_length sets another length")
+        overrides = [*overrides, f"--model.sequence_length={config.model.sequence_length}"]
     if config.model.revision:  # so that no worker asks the Hub again
         overrides = [*overrides, f"--model.revision={config.model.revision}"]
     present = with_tasks(config, num_present(config))  # the workers warn of switches that lack their data

@@ -1,5 +1,6 @@
 """`elaswave plan CONFIG --lose RANKS`: shows a job's memory, and how it would continue without some workers."""
 
+import contextlib
 import math
 import os
 from collections import Counter
@@ -17,6 +18,7 @@ from elaswave.cli.plan_memory import memory_after_failure, memory_table, runtime
 from elaswave.config import Config, DvfsBackend, load
 from elaswave.core.profile import Profile
 from elaswave.engines.job_size import GPUS
+from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.dvfs.backends import Simulated
 from elaswave.engines.pipeline.footprint import footprint_of
 from elaswave.engines.pipeline.planner.dvfs import AvailableClocks, Clocks, clocks_of
@@ -165,6 +167,9 @@ def run(argv: Sequence[str]) -> int:
     if arguments.config and any(getattr(arguments, name) != 1 for name in estimate.DEGREES):
         parser.error("--tp, --cp and --ep go with --model-parameters, not with a CONFIG")
     config = load(arguments.config, overrides)
+    if "sequence_length" not in config.model.model_fields_set:
+        with contextlib.suppress(ConfigError):  # a plan needs no data, but they may tell the length
+            config = complete(config)
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # a model is only traced, and threads would spin
     if arguments.model_parameters is not None or arguments.gpu:
         given = ("--devices", arguments.workers), ("--per-node", arguments.per_node)

@@ -1,11 +1,11 @@
 """Settings of failure detection, replacement of workers, and connections."""
 
 from enum import StrEnum
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
-from elaswave.config.section import Count, PositiveInt, Seconds, Section
+from elaswave.config.section import OF_AGENT, Count, PositiveInt, Seconds, Section
 from elaswave.errors import ConfigError
 
 
@@ -50,6 +50,8 @@ class ScriptState(StrEnum):
 class Elasticity(Section):
     """Failure detection, replacement of workers, and the network. Timeouts must be ordered: heartbeat < suspicion <
     collective."""
+
+    read_by: ClassVar = OF_AGENT
 
     min_workers: PositiveInt = 1
     """The job pauses while it has fewer live workers."""

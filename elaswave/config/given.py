@@ -53,6 +53,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from elaswave.config.readers import Reader, declaration
 from elaswave.config.schema import Config
 from elaswave.errors import ConfigError
 
@@ -71,6 +72,10 @@ class Given(NamedTuple):
     @property
     def section(self) -> str:
         return self.key.partition(".")[0]
+
+    @property
+    def readers(self) -> tuple[Reader, ...]:
+        return declaration(type(Config.model_fields[self.section].default), self.key.split(".")[1]).readers
 
     @property
     def word(self) -> str:

@@ -5,6 +5,12 @@ from typing import Annotated, Literal, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator
 
+from elaswave.config.readers import ReadBy, Reader
+
+OF_ANY_JOB = ReadBy(Reader.ANY_JOB)
+OF_AGENT = ReadBy(Reader.ANY_JOB, Reader.AGENT)
+OF_PIPELINE = ReadBy(Reader.PIPELINE)
+
 PositiveInt = Annotated[int, Field(ge=1)]
 Count = Annotated[int, Field(ge=0)]
 Seconds = Annotated[float, Field(gt=0, le=86_400)]
@@ -13,7 +19,7 @@ Option = bool | int | float | str | tuple[int | float, ...]  # of an optimizer o
 
 
 class Section(BaseModel):
-    """Base of all sections: frozen, and unknown keys are errors."""
+    """Base of all sections: frozen, and unknown keys are errors. Each setting declares its `readers`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from elaswave.base.topology import View
 from elaswave.communicator.channel import GroupSpec
 from elaswave.communicator.group import Group
+from elaswave.config.readers import Reader
 from elaswave.run.event_fields import RecoveryFields
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ class Engine:
     takes_newcomers = True  # new workers can join the current step, so waiting for them may pay
     can_pause_together = False  # the members of a paused view connect, so that they can `save_without_plan`
     saves_memory = "give each worker less to compute at once"  # advice for when a device runs out of memory
+    readers: frozenset[Reader] = frozenset()  # its parts that read settings, besides those of any job
 
     # -- joining -----------------------------------------------------------------------------------------------
 

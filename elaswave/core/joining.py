@@ -12,6 +12,7 @@ from elaswave.base.log import log
 from elaswave.base.processes import started_ticks
 from elaswave.communicator.dynamic import Communicator
 from elaswave.config import Config, Numerics
+from elaswave.config.readers import watch
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.client import Client, SoloClient
 from elaswave.core.identity import versions
@@ -22,13 +23,14 @@ from elaswave.core.recheck import entry
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch.command import Command
 from elaswave.launch.launch_settings import with_launcher_settings
-from elaswave.launch.worker import late_compiler, unused_settings
+from elaswave.launch.worker import arrival, late_compiler, unused_settings
 from elaswave.launch.worker.node_client import BIND, NodeClient
 from elaswave.launch.worker.notices import leave_at_notice
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
-from elaswave.run.run_folder import has_begun, name_of
+from elaswave.run.run_folder import current_run_folder, has_begun, name_of
+from elaswave.state.checkpoint.stored_settings import refuse_unread, with_stored_final_rate
 from elaswave.state.numerics import attention
 from elaswave.state.numerics.exemptions import exemptions
 from elaswave.state.numerics.threads import pin_threads
@@ -48,6 +50,7 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     process has trained a pipeline before, after which a job ends.
     """
     config = with_launcher_settings(config, os.environ, next_training())
+    config = with_stored_final_rate(config, current_run_folder())
     late_compiler.install()
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if this_worker.is_unedited:
@@ -128,6 +131,15 @@ def _attention_releases(member: Member) -> dict[str, str]:
     return attention.releases_for(device_of(member.config, member.client.wait_for_local_rank()[0]))
 
 
+def _check_settings(member: Member) -> None:
+    """Raise ConfigError if a given setting would have no effect."""
+    watch(Config, is_on=False)
+    unused_settings.check_arguments(member.config, informs_user=member.starts_as_main)
+    if not arrival.is_late():  # the workers that began the job have checked them
+        unread = unused_settings.unread_by_script(member.given_config, member.engine.readers)
+        refuse_unread(unread, member.config, member.run_folder, log.warning if member.starts_as_main else log.debug)
+
+
 def take_rank(member: Member) -> None:
     """Join the job: wait until it gives this worker a rank, record that, and run the checks for new workers.
 
@@ -142,7 +154,7 @@ def take_rank(member: Member) -> None:
     member.checkpoints.note_structure(member.engine.structure())
     is_new_member = member.view is None
     if is_new_member:
-        unused_settings.check(config, informs_user=member.starts_as_main)
+        _check_settings(member)
         config_digest, facts = member.prepare_offer()
         facts = {**versions(member.device_kind), **_attention_releases(member), **facts}
         deadline = Deadline(patience_for_others_s(config))

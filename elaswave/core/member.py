@@ -20,6 +20,7 @@ from elaswave.base.topology import View
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.torch_group import check
 from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics, ScriptState
+from elaswave.config.readers import watch
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.client import Client
 from elaswave.core.collective_backend import CollectiveBackend
@@ -69,6 +70,7 @@ class Member(MemberCore):
     Others read its attributes, and change them only through its methods, or through those of its parts.
 
     Attributes:
+        given_config: the config as the user has given it; engines put their own values into `config`.
         interim_membership: what this process keeps from its last training; None if this is its first.
         starts_as_main: this is the main worker until the training begins.
         stays_in_job: the training has ended, and this process is still a member.
@@ -95,6 +97,7 @@ class Member(MemberCore):
         """
         arrival.on_join()
         super().__init__(config, client, communicator, recorder, membership)
+        self.given_config = config
         self._probe = probe
         self.body = LoopBody()
         self.loss = float("nan")
@@ -202,6 +205,7 @@ class Member(MemberCore):
 
     def close(self) -> None:
         """Release this training's resources; the connections stay open if the process stays in the job for another."""
+        watch(Config, is_on=True)  # for a further job of this process
         self.engine.close()
         self.folder_trial.close()
         self.ownership.close(has_finished=self.has_finished)

@@ -54,7 +54,7 @@ class Streams:
 
     def __init__(self, seed: int) -> None:
         """Set up counter-based random numbers (Philox) that depend on the sample, not on its worker."""
-        self._seed = seed
+        self.seed = seed
         self.step = 0
         self.device = CPU
         self._samples: tuple[int, ...] = ()
@@ -109,7 +109,7 @@ class Streams:
     def _keys(self, layer: int, site: int) -> list[int]:
         """Count a draw, and return its key for each sample."""
         draw = self._count_draw(layer, site)
-        return [key_of(self._seed, self.step, sample, *draw) for sample in self._samples]
+        return [key_of(self.seed, self.step, sample, *draw) for sample in self._samples]
 
     def _count_draw(self, layer: int, site: int) -> tuple[int, ...]:
         """Count a draw, and return its part of the key: layer and site, and from the site's second draw on its number.

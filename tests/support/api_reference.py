@@ -156,7 +156,8 @@ def _in_job(example: str) -> str:
     if ".join(" in example or "job" not in example:
         return example
     lines = [prelude for (needs, has), prelude in PRELUDES.items() if needs in example and has not in example]
-    return JOIN + textwrap.indent("\n".join([*lines, example]), "    ")
+    join = JOIN if "job.attempts(" in example else "with ew.join() as job:\n"
+    return join + textwrap.indent("\n".join([*lines, example]), "    ")
 
 
 def _signature(function: Any) -> str:

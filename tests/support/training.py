@@ -99,6 +99,8 @@ class MiniJob(local_job.LocalJob):
     ) -> None:
         count_job()
         text = TINY.format(steps=steps) if config is None else config
+        if config is None and "--model.path" in str(options.get("overrides")):  # that model has sizes of its own
+            text = re.sub(r"(layers|width|heads) = .*\n", "", text)
         if '"stop"' not in str(options.get("faults")):
             options.setdefault("suspicion_s", LONG_LEASE_S)
         super().__init__(starter, folder, config=text, **options)  # type: ignore[arg-type]

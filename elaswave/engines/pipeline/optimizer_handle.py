@@ -9,6 +9,7 @@ import torch
 
 from elaswave.base.log import log
 from elaswave.config import Config
+from elaswave.config.readers import Reader, note_as_read
 from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import finish_step
 from elaswave.engines.pipeline.build import (
@@ -80,9 +81,11 @@ class OptimizerHandle:
         if not isinstance(make, ConfiguredOptimizer) and "clip_norm" not in config.training.model_fields_set:
             unclipped = config.training.model_copy(update={"clip_norm": 0.0})  # the default is for configs
             engine.member.set_config(config.model_copy(update={"training": unclipped}))
-        if config.optimizer.groups and (groups is not None or given):
-            why = "the script has groups of its own; leave these out, or give job.shard a function without groups="
-            raise ConfigError("optimizer.groups", [group.names for group in config.optimizer.groups], why)
+        is_configured = isinstance(make, ConfiguredOptimizer)
+        takes_rates = is_configured or not schedule or any(its_schedule is None for _, its_schedule in given)
+        has_part = {Reader.PIPELINE: True, Reader.OPTIMIZER: is_configured, Reader.GROUPS: groups is None and not given}
+        has_part |= dict.fromkeys(config.optimizer.rate_readers, takes_rates)
+        engine.readers = frozenset(reader for reader, is_there in has_part.items() if is_there)
         if given and groups is not None:
             raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
         self._of_script: list[tuple[ScriptOptimizer, UpdateRule]] = []
@@ -100,6 +103,10 @@ class OptimizerHandle:
         else:
             self.rule = self._rule(make, configured_groups(config.optimizer, table, make), schedule)
         tiny = tiny_optimizer(self.rule.make, self.rule.groups)
+        options = {(name, text_of(value)) for group in self.rule.groups.options for name, value in group.items()}
+        options |= {(name, text_of(value)) for name, value in tiny.defaults.items()}
+        same = [name for name, value in config.optimizer if (name, text_of(value)) in options]
+        note_as_read(config.optimizer, only=same)  # a script's optimizer has these values anyway
         # An optimizer such as EWC says by `measures` in which steps it needs squared per-sample gradients.
         self.measures: Callable[[int], bool] | None = getattr(tiny, "measures", None)
         if self.measures is not None:

@@ -20,6 +20,7 @@ class RegisteredModel(Protocol):
     stage: Stage
     batches: MicroBatches
     description: Mapping[str, Any]
+    script_seed: int | None
     stand_ins: GradientStandIns
     open_tasks: Callable[[int], None]
 

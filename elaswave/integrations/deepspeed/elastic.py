@@ -5,6 +5,7 @@ previous step if its snapshot was incomplete. Workers may join and leave between
 writes one, too.
 """
 
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -12,6 +13,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, Config, Numerics
+from elaswave.config.readers import note_as_read
 from elaswave.core import session
 from elaswave.core.joining import connect
 from elaswave.core.member import Member
@@ -23,6 +25,7 @@ from elaswave.integrations.deepspeed import engine
 from elaswave.integrations.deepspeed.checkpoints import check_folder
 from elaswave.integrations.deepspeed.training import Build, Training
 from elaswave.integrations.interface import launched
+from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.write_sandbox.entry import sandbox_if_successor
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.numerics.threads import pin_threads
@@ -37,8 +40,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
         settings: DeepSpeed's config, or the path of its JSON file: ZeRO stage 1 or 2.
         build: settings -> engine; called at the start and after every membership change.
         steps: number of steps in the run.
-        config: ElasWave's settings, of which `elasticity`, `snapshot`, `checkpoint`, `run`, `training.seed` and
-            `training.device` apply.
+        config: ElasWave's settings, of which those of any job apply.
 
     Raises:
         ConfigError: DeepSpeed's config uses something that is not elastic here.
@@ -67,7 +69,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     check_engine(deepspeed_settings)
     sandbox_if_successor()
     session.connect_to_launcher()
-    config = config or Config()
+    given = config = with_launcher_settings(config or Config(), os.environ)
     device_type = engine.device_type_for(config.training.device)
     engine.warm_up()
     batch = batch_of(deepspeed_settings, launched.initial_workers())
@@ -79,10 +81,12 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
             "training": config.training.model_copy(update=sizes | {"device": device_type}),
         }
     )
+    note_as_read(config.training, only=sizes)  # a setting that says what the engine does anyway is followed
     check_folder(config, current_run_folder())  # raises its errors before anything is connected
     client, communicator = connect(config)
     recorder = session.open_recorder(config)
     member = Member(config, client, communicator, recorder, open_probe(recorder))
+    member.given_config = given
     training = Training(member, deepspeed_settings, build)
     member.set_engine(training)
     return Job(training)

@@ -18,6 +18,7 @@ from elaswave.base.topology import View
 from elaswave.communicator.channel import GroupSpec
 from elaswave.communicator.reports import gather_json
 from elaswave.config import Config, Denormals
+from elaswave.config.readers import Reader
 from elaswave.core import speeds
 from elaswave.core.cost_model import CostReport, slowdowns
 from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
@@ -97,6 +98,8 @@ Build = Callable[[dict[str, Any]], Any]
 
 class Training(Engine):
     """Trains an engine of DeepSpeed, which is built again for every number of ranks, with its state restored."""
+
+    readers = frozenset({Reader.ZERO_ENGINE})
 
     def __init__(self, member: Member, settings: Mapping[str, Any], build: Build) -> None:
         """Prepare an elastic DeepSpeed training; `build` is first called when the workers have met."""

@@ -28,6 +28,7 @@ from elaswave.base.files import write_file
 from elaswave.launch import bootstrap
 lazy import elaswave as ew
 lazy from elaswave.config import Config, from_mapping
+lazy from elaswave.config.readers import note_as_read
 lazy from elaswave.core.joining import wait_for_local_rank
 lazy from elaswave.engines.sharded.recovery.single_worker_recheck import SingleWorkerRecheck
 lazy from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
@@ -76,6 +77,7 @@ class Worker:
         """Build the workload, find this worker's rank and micro-batches, and open its file of events."""
         self.options = options
         config = from_mapping(options["config"])
+        note_as_read(config)  # all programs get the same one, and each takes what it has a use for
         if "pretrained" in options:
             self.workload: Workload = FineTuning(config, options["pretrained"])
         else:

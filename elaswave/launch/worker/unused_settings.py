@@ -6,15 +6,21 @@ them in any way. So only a script that has never looked at its arguments is know
 To notice that, `sys.argv` is a subclass of `list`.
 """
 
+import dis
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
+from itertools import pairwise
+from traceback import walk_stack
+from types import CodeType
 from typing import Any
 
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
-from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config
+from elaswave.config import Config, ScriptState
 from elaswave.config.given import Given, given_to_launcher, loaded, settings_among
+from elaswave.config.readers import Reader, Unread, is_users_code, unread, was_read
 from elaswave.errors import ConfigError
 from elaswave.launch.command import Command
 
@@ -29,11 +35,6 @@ WATCHED_ARGUMENTS = Patch(
     switch="Only if settings come after the script's name; put them before it.",
 )
 
-_OF_ANY_JOB = (
-    *("checkpoint.", "elasticity.", "run.", "snapshot.copies"),
-    *("training.denormals", "training.device", "training.numerics", "training.seed", "training.threads"),
-)
-"""Prefixes of the settings that also apply to a script that has a loop of its own, or a framework's."""
 _SELDOM_OF_SCRIPTS = ("checkpoint.every_steps", "checkpoint.resume", "elasticity.", "training.numerics")
 
 
@@ -74,16 +75,11 @@ def peek_arguments() -> list[str]:
     return list.copy(sys.argv)[1:]
 
 
-def check(config: Config, *, informs_user: bool) -> None:
-    """Raise ConfigError if a given setting would have no effect, or warn if it may be the script's own option.
+def check_arguments(config: Config, *, informs_user: bool) -> None:
+    """Raise ConfigError if the script drops a setting among its arguments, or warn if that may be its own option.
 
     Call this when the training begins.
     """
-    if config.model.name in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME):
-        config.training.refuse_skipping(
-            "only a pipeline can skip steps. In a loop, call optimizer.step() only if clip_grad_norm_(...).isfinite(), "
-            "or if the step's number is none of those to skip"
-        )
     is_unread = isinstance(sys.argv, WatchedArguments) and not sys.argv.were_read
     ignored = [given for given in settings_among(peek_arguments()) if not _has_counted(given, config)]
     if ignored and is_unread:
@@ -93,15 +89,25 @@ def check(config: Config, *, informs_user: bool) -> None:
     if suspects and informs_user:
         why = f"the script has not passed {suspects[0].word} on to elaswave.load_config"
         log.warning(f"{why}; unless it is its own option, use: {_moved_to_launcher(suspects)}")
-    if not loaded.was_called and (unused := next(_without_effect(config), None)):
-        why = "has no effect, as the script decides this; set it there, or let the script read elaswave.load_config()"
-        raise ConfigError(unused.key, unused.value, why)
+
+
+def unread_by_script(config: Config, readers: AbstractSet[Reader]) -> list[Unread]:
+    """Return the given settings that neither these readers nor the script read; call it when the training begins.
+
+    A script that has the given value may read it only in its loop, so it is enough that its code names the setting.
+    """
+    remedy = ". The script may use the value itself, from elaswave.load_config()"
+    settings = [x._replace(why=x.why + remedy) for x in unread(config, readers) if not was_read(config, x)]
+    if not settings or config.elasticity.script_state is ScriptState.EXPLICIT:
+        return settings
+    named = _attributes_in_running_code()
+    unseen = () if loaded.was_called else [given.key.split(".")[:2] for given in given_to_launcher(os.environ)]
+    return [x for x in settings if (x.section, x.name) not in named or [x.section, x.name] in unseen]
 
 
 def warn_without_job() -> None:
     """Warn of settings that have no effect on a script that keeps its processes, where only the agent uses any."""
-    of_agent = ("elasticity.", "run.name", "run.folder")
-    if keys := [given.key for given in given_to_launcher(os.environ) if not given.key.startswith(of_agent)]:
+    if keys := [given.key for given in given_to_launcher(os.environ) if Reader.AGENT not in given.readers]:
         log.warning(f"{', '.join(keys)}: no effect on such a script, see docs/unedited.md")
 
 
@@ -119,11 +125,14 @@ def _moved_to_launcher(settings: Sequence[Given]) -> Command:
     return Command.of_this_job().with_settings(values, in_place_of=[(given.key, given.value) for given in settings])
 
 
-def _without_effect(config: Config) -> Iterator[Given]:
-    """Yield the launcher's settings that have no effect on a script that has not asked for a config."""
-    for given in given_to_launcher(os.environ):
-        if config.model.name == DEEPSPEED_MODEL_NAME and given.key == "training.steps":
-            continue
-        has_own_loop = config.model.name in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME)
-        if given.section == "model" or (has_own_loop and not given.key.startswith(_OF_ANY_JOB)):
-            yield given
+def _attributes_in_running_code() -> set[tuple[str, str]]:
+    """Return each `a.b` that the user's code on the stack, or a function in it, reads of some object."""
+    codes = [frame.f_code for frame, _ in walk_stack(None) if is_users_code(str(frame.f_globals.get("__name__")))]
+    for code in codes:
+        codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return {
+        (first.argval, second.argval)
+        for code in codes
+        for first, second in pairwise(x for x in dis.get_instructions(code) if x.opname != "EXTENDED_ARG")
+        if first.opname == second.opname == "LOAD_ATTR"
+    }

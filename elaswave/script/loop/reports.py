@@ -8,6 +8,7 @@ from functools import partial
 from elaswave.base import omissions
 from elaswave.base.background_writes import background
 from elaswave.config import ENDLESS, LOOP_MODEL_NAME, Numerics
+from elaswave.config.readers import note_as_read
 from elaswave.core.member import Member
 from elaswave.run.event_fields import Ballot, Commit, CommitFields, Metrics, RecheckFields, SizeFields, SnapshotFields
 from elaswave.run.events import as_fields
@@ -63,6 +64,7 @@ class Reports:
         sizes = {"steps": last_step, "train_batch_size": self._batches_per_step, "micro_batch_size": 1}
         model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
         training = member.config.training.model_copy(update=sizes)
+        note_as_read(training, only=sizes)  # a setting that says what the loop does anyway is followed
         member.set_config(member.config.model_copy(update={"model": model, "training": training}))
         if member.run_folder is not None and (
             self._workers.is_first or (member.view is None and member.starts_as_main)

@@ -63,12 +63,14 @@ class Place:
         samples: of all steps so far.
         sources: all that it has ever had, in the order of their first use.
         targets_per_sample: the nominal number that its losses are divided by, which decides last digits; 0 if unknown.
+        seed: that of the script which began the training; None if `training.seed` counts.
     """
 
     step: NonNegativeInt = 0
     samples: NonNegativeInt = 0
     sources: tuple[SourcePlace, ...] = ()
     targets_per_sample: NonNegativeInt = 0
+    seed: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -144,6 +144,18 @@ def _update_settings(values: Stored) -> None:
         group.setdefault("muon", None)
 
 
+def _drop_ignored_options(values: Stored) -> None:
+    """Don't tell trainings apart by the settings that optimizers but `adamw` and `muon` got only after 0.7.0.
+
+    Since then, a pipeline's place has a seed.
+    """
+    optimizer = settings_in(values["config"])["optimizer"]
+    if optimizer["name"] not in ("adamw", "muon") and "seed" not in values.get("place", {"seed": None}):
+        ignored = {"betas", "eps", "weight_decay"} - optimizer["options"].keys()
+        made = values.get("made", {})
+        values["made"] = {key: text for key, text in made.items() if key.rpartition(".")[2] not in ignored}
+
+
 REMOVED_SETTINGS = (("data", "legacy"), ("snapshot", "mode"))
 FORMER_DEFAULTS = {"training": {"denormals": "keep"}}
 MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (
@@ -152,6 +164,7 @@ MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (
     _name_corrected_files,
     _add_place,
     _update_settings,
+    _drop_ignored_options,
 )
 
 

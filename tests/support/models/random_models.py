@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.config import load_command
+from elaswave.config.readers import note_as_read
 
 
 class Named(NamedTuple):
@@ -256,6 +257,7 @@ def main(argv: Sequence[str]) -> int:
     seeds = range(100 * config.training.seed, 100 * (config.training.seed + 1))
     net, shape, _ = next(filter(runs_in_torch, (draw_model(seed, num_layers=9, most_kinds=6) for seed in seeds)))
     samples = TensorDataset(torch.randn(64, *shape[1:]), torch.randn(64, shape[2]))
+    note_as_read(config.model)  # the tests' config also describes a model, which this script doesn't train
     with ew.join(config) as job:
         model = job.pipeline(net, samples, loss=loss_sum)
         optimizer = job.shard(torch.optim.AdamW(net.parameters(), lr=1e-3), model)

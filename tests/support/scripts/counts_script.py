@@ -24,11 +24,12 @@ LAYERS = 4  # of a pipeline
 BATCHES = 12  # three workers and four share them evenly
 SETTINGS = (
     # nothing that depends on measured times, or on chance: new workers are checked, but no step is drawn
-    *("--planner.measure_steps=0", "--elasticity.hang_factor=0", "--elasticity.recheck=1e-12"),
+    *("--elasticity.hang_factor=0", "--elasticity.recheck=1e-12"),
     # `auto` depends on whether the kernel lets workers read each other's memory
     "--elasticity.transport=shm",
     *("--run.progress=false", "--checkpoint.save_last=false"),
 )
+UNMEASURED = (*SETTINGS, "--planner.measure_steps=0")  # for the engines that look for stragglers
 
 
 def make_net() -> nn.Module:
@@ -66,7 +67,7 @@ def train_loop(*, is_sharded: bool) -> None:
 def train_pipeline(layout: str = "interleaved", *, moves: bool = False) -> None:
     sizes = [f"--training.train_batch_size={BATCHES}", "--training.micro_batch_size=1", "--parallelism.stages=2"]
     steps = max(MOVES) + 1 if moves else STEPS
-    words = [*SETTINGS, *sizes, f"--training.steps={steps}", f"--parallelism.zero_layout={layout}"]
+    words = [*UNMEASURED, *sizes, f"--training.steps={steps}", f"--parallelism.zero_layout={layout}"]
     words += ["--snapshot.copies=0"] * moves  # or the new holders of a layer would have it already
     config = elaswave.load_config(None, words)
     with elaswave.join(config) as job:
@@ -108,7 +109,7 @@ def train_deepspeed() -> None:
         "zero_optimization": {"stage": 2},
     }
     inputs = make_inputs().view(STEPS, BATCHES, 1, WIDTH)
-    with elastic.join(settings, build_deepspeed, steps=STEPS, config=elaswave.load_config(None, SETTINGS)) as job:
+    with elastic.join(settings, build_deepspeed, steps=STEPS, config=elaswave.load_config(None, UNMEASURED)) as job:
         for attempt in job.attempts():
             with attempt:
                 for number in attempt.micro_batches:

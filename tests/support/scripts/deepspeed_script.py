@@ -13,6 +13,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.functional import cross_entropy
 
 from elaswave.config import Config, load_command
+from elaswave.config.readers import note_as_read
 from elaswave.integrations.deepspeed import elastic
 from elaswave.state.rng_resharding import key_of
 
@@ -92,6 +93,7 @@ def main(argv: Sequence[str]) -> int:
     config = load_command(argv, "deepspeed_script")
     settings = SETTINGS | {"zero_optimization": {"stage": int(config.run.name[-1])}}
     make = partial(build, kept=make_net()) if config.run.name.startswith("kept") else build
+    note_as_read(config)  # the tests' config is a pipeline's
     with elastic.join(settings, make, steps=config.training.steps, config=config) as job:
         engine = job.engine
         if step := os.environ.get("KILLED_IN_SAVE"):

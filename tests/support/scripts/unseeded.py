@@ -14,6 +14,7 @@ from torch import nn
 
 import elaswave as ew
 from elaswave.config import load_command
+from elaswave.config.readers import note_as_read
 
 SEED, COLLECTED = 5, 5
 
@@ -76,7 +77,9 @@ def main(argv: Sequence[str]) -> int:
     """What `elaswave.train` does, as a script."""
     config, module = load_command(argv, "unseeded"), net()
     folder = Path(os.environ["ELASWAVE_RUN_FOLDER"])
+    note_as_read(config.model)  # the tests' config also describes a model, which this script doesn't train
     with ew.join(config) as job:
+        torch.manual_seed(100 + int(os.environ["LOCAL_RANK"]))  # the lowest rank's seed is the training's
         model = job.pipeline(module, Points(), loss=partial(nn.functional.cross_entropy, reduction="sum"))
         optimizer = job.shard(partial(torch.optim.AdamW, lr=1e-2), model)
         for attempt in job.attempts():

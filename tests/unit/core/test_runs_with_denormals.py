@@ -74,13 +74,12 @@ def weight_of(state: Any) -> float:
 
 
 def config_of(*words: str) -> Config:
-    sizes = ("--training.train_batch_size=4", "--training.steps=4", "--run.progress=false", "--training.threads=2")
-    return ew.load_config(None, [*sizes, "--optimizer.schedule=constant", "--optimizer.warmup_steps=0", *words])
+    return ew.load_config(None, ["--run.progress=false", "--training.threads=2", *words])
 
 
 def layers(*words: str) -> float:
     """Train layers whose update is a denormal; returns 1 when it has counted."""
-    with ew.join(config_of("--training.clip_norm=0", *words)) as job:
+    with ew.join(config_of("--training.train_batch_size=4", "--training.steps=4", *words)) as job:
         net = Net()
         model = job.pipeline([net], DATA, loss=loss_sum)
         optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=SMALL), model)

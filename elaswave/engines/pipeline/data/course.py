@@ -121,6 +121,10 @@ class Course:
         return self.config.last_step(self.origin.step, self.origin.samples)
 
     @property
+    def seed(self) -> int:
+        return self.config.training.seed if self.origin.seed is None else self.origin.seed
+
+    @property
     def awaited_step(self) -> int:
         """The first step whose data is not open; beyond any step if all is."""
         return self.first_steps[len(self.phases)] if len(self.first_steps) > len(self.phases) else 2 * ENDLESS
@@ -160,7 +164,7 @@ class Course:
             index = count if part.in_order else shuffled_index(key, count, part.size)
             ids.append(first_id + index)
             indices.append(part.start + index)
-        samples = SampleIds(ids, self.config.training.seed, first)
+        samples = SampleIds(ids, self.seed, first)
         if indices != ids:
             samples.in_dataset = SampleIds(indices, samples.seed, first)
         return samples
@@ -200,6 +204,6 @@ def plan_course(config: Config, tasks: Tasks, origin: Place) -> Course:
         if not parts[0].size:
             break
         place = phases[-1].place_at(first_step - 1, ramp.samples_after(first_step - 1)) if phases else origin
-        phases.append(_begin_phase(place, parts, config.training.seed))
+        phases.append(_begin_phase(place, parts, config.training.seed if origin.seed is None else origin.seed))
     first_steps = tuple(by_first_step)
     return Course(config=config, tasks=tasks, origin=origin, ramp=ramp, phases=tuple(phases), first_steps=first_steps)

@@ -16,8 +16,10 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.base.splitmix import mix
 from elaswave.config import SOURCES, Config, Model
+from elaswave.config.readers import note_as_read
 from elaswave.config.training import TOKEN_SOURCES, Source, tasks_of
 from elaswave.engines.pipeline.data.blend import Blend
+from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.data.contents import DIGEST_BLOCK_TOKENS, DIGEST_BLOCKS, digest_of, file_digests
 from elaswave.engines.pipeline.data.course import Part, Tasks
 from elaswave.engines.pipeline.data.files import Tell, ignore
@@ -39,7 +41,6 @@ from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.tokens import stdlib_text
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
-from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.models.transformer import MASK
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.models.huggingface import check_document_masking
@@ -268,6 +269,7 @@ def split_data(
         files: those of the job, which also tell how many tasks to open. By default, all are listed now.
         opened: has the sources that are open already, and gets the others.
     """
+    note_as_read(config.data)
     config = complete(config)
     files = files or list_files(config)
     files.check_tokenizer()

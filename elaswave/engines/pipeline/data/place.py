@@ -60,6 +60,8 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
             raise ConfigError(RESUME_SETTING, str(checkpoint), why)
         sources[number] = replace(source, identity=part.identity, files=part.files)
     targets = place.targets_per_sample or course.origin.targets_per_sample
+    if any(text.startswith("training.seed ") for text in changed):  # it replaces the script's
+        place = replace(place, seed=None)
     resumed = plan_course(
         course.config, course.tasks, replace(place, sources=tuple(sources), targets_per_sample=targets)
     )

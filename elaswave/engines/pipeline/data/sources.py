@@ -45,22 +45,30 @@ def file_sources(config: Config) -> list[Source]:
     return [source for source in (*trained_sources(config), *held_out_sources(config)) if source.kind in FILE_SOURCES]
 
 
+def read_source(
+    config: Config, source: Source, tell: Tell = ignore, listing: Listing | None = None
+) -> tuple[Tokens, Sequence[Path]]:
+    """Return the tokens of one source, before they are fitted to the samples' length, and its files."""
+    has_tokenizer = source.kind in ("text", "datasets") or (source.kind == "stdlib" and uses_model_tokenizer(config))
+    data = config.data.model_copy(update={"tokenizer": _tokenizer_file(config) if has_tokenizer else ""})
+    path = path_or_bundled(source.path or source.kind)
+    split = data.held_out_split if source.is_held_out else TRAIN
+    with naming(source):
+        return open_tokens(
+            source.kind, path, data, split=split, listing=listing, model_folder=_folder_of(config), tell=tell
+        )
+
+
 def open_source(config: Config, source: Source, tell: Tell = ignore, listing: Listing | None = None) -> Tokens:
     """Open the tokens of one source of a completed config; raise ConfigError if it can't be trained or evaluated."""
 
     def tell_of_source(line: str) -> None:
         tell(f"{source.key} = {source.path or source.kind!r}: {line}")
 
-    has_tokenizer = source.kind in ("text", "datasets") or (source.kind == "stdlib" and uses_model_tokenizer(config))
-    data = config.data.model_copy(update={"tokenizer": _tokenizer_file(config) if has_tokenizer else ""})
-    path = path_or_bundled(source.path or source.kind)
-    split = data.held_out_split if source.is_held_out else TRAIN
+    data = config.data
     length = config.model.sequence_length
     scan = SCAN_TOKENS * SCANNED_SOURCES // max(SCANNED_SOURCES, len(data.blend))
-    with naming(source):
-        tokens, files = open_tokens(
-            source.kind, path, data, split=split, listing=listing, model_folder=_folder_of(config), tell=tell_of_source
-        )
+    tokens, files = read_source(config, source, tell_of_source, listing)
     if isinstance(tokens, Rows):
         tokens = _fitted(tokens, length, tell_of_source)
         if data.document_masking and tokens.num_samples:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
+from elaswave.config.readers import note_as_read
 from elaswave.engines.pipeline.models.losses import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.models.transformer import (
@@ -242,6 +243,7 @@ def build_model(config: Model, seed: int) -> LayeredModel:
     It is one of `KNOWN`, or `package.module:Class` of a class that takes (config, seed), (config) or nothing, and has
     `layers()` and `loss_sum(output, targets)`.
     """
+    note_as_read(config)
     if config.name in KNOWN:
         model = KNOWN[config.name](config)
         return PretrainedModel(model, config) if config.base else model

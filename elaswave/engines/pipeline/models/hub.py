@@ -34,6 +34,7 @@ WEIGHT_FILES = (
     "pytorch_model.bin.index.json",
 )
 """The forms of weights, in the order in which transformers prefers them."""
+WEIGHT_SUFFIXES = (".safetensors", ".bin")
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 COMMIT = re.compile(r"[0-9a-f]{40}")
 REMEDIES: Mapping[int | None, str] = {
@@ -65,6 +66,11 @@ def folder_of(model: Model) -> Path:
     if model.revision:
         raise ConfigError("model.revision", model.revision, f"leave it out: {model.path} is a folder")
     return folder
+
+
+def has_weights(model: Model) -> bool:
+    """Tell whether the model is a trained one: any on the Hub, or a folder with more than a config."""
+    return is_on_hub(model) or any(file.suffix in WEIGHT_SUFFIXES for file in folder_of(model).iterdir())
 
 
 def tokenizer_of(model: Model) -> Path:

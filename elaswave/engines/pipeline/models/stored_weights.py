@@ -40,7 +40,6 @@ WEIGHTS_INTERNALS = Patch(
     switch="Only with `model.path`; a script can load the model itself.",
 )
 
-READABLE_SUFFIXES = (".safetensors", ".bin")
 UNREADABLE_SUFFIXES = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
 TRAINER_FILES = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
 """Prefixes of files that transformers' Trainer leaves beside the weights."""
@@ -53,12 +52,12 @@ def find_weight_files(folder: Path) -> list[Path]:
     """Return the files with weights in a folder; if there are none, the model begins with random values."""
     entries = [path for path in sorted(folder.iterdir()) if not path.name.startswith(TRAINER_FILES)]
     files = [path for path in entries if path.is_file()]
-    readable = [path for path in files if path.suffix in READABLE_SUFFIXES]
+    readable = [path for path in files if path.suffix in hub.WEIGHT_SUFFIXES]
     if not readable and (others := [path.name for path in files if path.suffix in UNREADABLE_SUFFIXES]):
         why = f"has its weights only as {others[0]}, which is not read; {REMEDY}"
         raise ConfigError("model.path", str(folder), why)
     # An index, a link that leads nowhere, or an unfinished download.
-    if not readable and (traces := [path.name for path in entries if {*path.suffixes} & {*READABLE_SUFFIXES}]):
+    if not readable and (traces := [path.name for path in entries if {*path.suffixes} & {*hub.WEIGHT_SUFFIXES}]):
         why = f"has {traces[0]}, but no file with weights; copy them, too, or remove it to begin with random ones"
         raise ConfigError("model.path", str(folder), why)
     return readable

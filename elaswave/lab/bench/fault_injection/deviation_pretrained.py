@@ -24,6 +24,7 @@ lazy from peft import LoraConfig, get_peft_model
 lazy from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
 from elaswave.config import Config, load_command
+from elaswave.config.readers import note_as_read
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
@@ -144,6 +145,7 @@ def _rank_keyed_losses(ranks_by_step: Sequence[int]) -> list[float]:
 
 def _train(config: Config) -> None:
     """Fine-tune the adapters as one worker of the job that `_job_losses` starts."""
+    note_as_read(config)
     with join(config) as job:
         model, optimizer = _adapted_model()
         job.keep(model, optimizer)

@@ -58,6 +58,7 @@ from elaswave.communicator import device_group
 from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Spans
 from elaswave.config import Collectives, Config, Numerics, Parallelism, from_mapping
+from elaswave.config.readers import note_as_read
 from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
@@ -102,7 +103,7 @@ def config_for(*, small: bool, steps: int, collectives: str = Collectives.AUTO) 
     sizes = {"layers": 2, "width": 64, "heads": 4, "sequence_length": 64} if small else {}
     large = {"layers": 12, "width": 768, "heads": 12, "sequence_length": 1024, "vocabulary": 50304, "tied": True}
     batch = {"train_batch_size": 8, "micro_batch_size": 2} if small else {"train_batch_size": 32, "micro_batch_size": 4}
-    return from_mapping(
+    config = from_mapping(
         {
             "model": {**(sizes or large), "dropout": 0.0},
             "training": {**batch, "steps": steps},
@@ -111,6 +112,8 @@ def config_for(*, small: bool, steps: int, collectives: str = Collectives.AUTO) 
             "run": {"progress": False},
         }
     )
+    note_as_read(config)  # loops and pipelines get the same one
+    return config
 
 
 def bits(device: torch.device, *, small: bool) -> dict[str, bool]:

@@ -20,6 +20,7 @@ from typing import Any
 
 from elaswave.base.grouping import grouped
 from elaswave.config import Config, Schedule, from_mapping, load_command
+from elaswave.config.readers import note_as_read
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.selection import pipeline_of
@@ -172,6 +173,7 @@ def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, 
 
 def _train(config: Config) -> None:
     """Train as one worker of a timed job, with layers that sleep for their time on the simulated device."""
+    note_as_read(config.model)
     with join(config) as job:
         model = job.pipeline(fixed_time_layers.OnDevice(config.model, backward=1), fixed_time_layers.Numbers(config))
         _follow_clock(pipeline_of(job).governor)

@@ -24,6 +24,7 @@ lazy import deepspeed
 
 from elaswave.base.log import worker_log
 from elaswave.config import Config, Numerics
+from elaswave.config.readers import note_as_read
 from elaswave.control.detector import Timeouts
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.data.dataset import build_dataset
@@ -200,6 +201,7 @@ def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[Ste
 
 def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigures]:
     """Train the workload `name` in an ElasWave job, and yield each step's loss and the MiB of snapshots or sums."""
+    note_as_read(config)  # all contenders get the same one
     job = join(config)
     exact = config.training.numerics is Numerics.EXACT
     # on a CPU, fused kernels round by an element's place in memory, and so by the number of shards

@@ -91,7 +91,7 @@ def test_a_group_that_would_have_no_effect_is_refused(optimizer: dict, message: 
 def test_a_scripts_own_groups_do_not_silence_those_of_the_config():
     net = make_net()
     config = load(None, ['--optimizer.groups=[{names=["0.*"], lr=0.1}]'])
-    with pytest.raises(ConfigError, match="the script has groups of its own"):
+    with pytest.raises(ConfigError, match=r"optimizer.groups = .*without groups of its own"):
         train(net, config, torch.optim.SGD(net.parameters(), lr=0.1))
 
 

@@ -20,10 +20,7 @@ X = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))
 TOKENS = torch.randint(0, 9, (32, 4), generator=torch.Generator().manual_seed(2))
 Y = X.sum(1, keepdim=True)
 CONFIG = Config.model_validate(
-    {
-        "training": {"steps": STEPS, "train_batch_size": 32, "micro_batch_size": 8, "clip_norm": 0.0},
-        "optimizer": {"warmup_steps": 0},
-    }
+    {"training": {"steps": STEPS, "train_batch_size": 32, "micro_batch_size": 8, "clip_norm": 0.0}}
 )
 
 

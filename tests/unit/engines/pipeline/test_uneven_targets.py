@@ -64,9 +64,7 @@ def modules(last=nn.Linear):
 def train(net, loss, *, clip=0.0, data=None, make=partial(torch.optim.SGD, lr=0.5), micro_batch_size=2):
     """Events of all steps; the modules have the weights of the last one."""
     sizes = {"steps": STEPS, "train_batch_size": BATCH, "micro_batch_size": micro_batch_size, "clip_norm": clip}
-    config = Config.model_validate(
-        {"training": sizes, "optimizer": {"warmup_steps": 0, "schedule": "constant", "lr": 0.5}}
-    )
+    config = Config.model_validate({"training": sizes, "optimizer": {"warmup_steps": 0, "schedule": "constant"}})
     sink = Memory()
     with connect_job(config, recorder=Recorder((sink,))) as job:
         model = job.pipeline(net, data or Sentences(), loss=loss)

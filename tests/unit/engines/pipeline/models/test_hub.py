@@ -15,9 +15,9 @@ from support.training import ROOT
 
 from elaswave.cli import export
 from elaswave.config import load
+from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.export import _tokenizer
-from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.models.hub import download_weights
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import write_config

@@ -16,10 +16,10 @@ from support.scripts.pretrained_script import train as train_script
 import elaswave as ew
 from elaswave.cli import export
 from elaswave.config import Config, Model
+from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models import stored_weights
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.pipeline.models.completion import complete
 from elaswave.errors import ConfigError
 from elaswave.train import train
 
@@ -143,7 +143,7 @@ def test_lora_needs_trained_weights_of_transformers(folder):
     with pytest.raises(ConfigError, match="no weights to adapt"):
         build_model(model_of({}), SEED)
     with pytest.raises(ConfigError, match=r"model\.lora"):
-        ew.load_config(None, ["--model.lora.r=4"])
+        train(ew.load_config(None, ["--model.lora.r=4"]))
 
 
 def test_a_config_json_that_names_flash_attention_trains_and_exports(folder):

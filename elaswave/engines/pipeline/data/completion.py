@@ -1,4 +1,4 @@
-"""Completes a config with what follows from `model.path`: the commit on the Hub, the vocabulary and the tokenizer.
+"""Completes a config with what follows from `model.path`: the commit, the vocabulary, the tokenizer, length and rate.
 
 The completed config is the one that workers compare, and that runs and checkpoints store.
 """
@@ -9,25 +9,59 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from elaswave.config import Config, Model
+from elaswave.config import Config, Model, from_mapping, settings_in
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import BINARY, BYTE_VOCABULARY
 from elaswave.engines.pipeline.models import hub
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import CONFIG_FILE
+from elaswave.run.run_folder import read_config as read_run_config
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import read_manifest
+from elaswave.state.checkpoint.stored_settings import kept_value, stored_settings, with_stored_final_rate
+lazy from elaswave.engines.pipeline.data.sample_length import sample_length
 lazy from elaswave.engines.pipeline.models.huggingface import read_config  # slow to import, but reads any config
 
 TEXT_SOURCES = ("datasets", "stdlib", "text")
+TUNING_RATE = 2e-5  # TRL's default
+ADAPTER_RATE = 2e-4  # adapters begin at zero, and need about ten times as much
 
 
 def complete(config: Config, run_folder: Path | None = None) -> Config:
-    """Return the config with the commit, vocabulary and tokenizer that the model's files name.
+    """Return the config with the values that follow from the model's files, the data, and the run that it resumes.
 
     Completing it again changes nothing.
     """
-    return _with_model_files(config, run_folder) if config.model.name == "transformers" else config
+    if config.model.name == "transformers":
+        config = _with_rate(_with_length(_with_model_files(config, run_folder), run_folder), run_folder)
+    return with_stored_final_rate(config, run_folder)
+
+
+def _with_length(config: Config, run_folder: Path | None) -> Config:
+    """Give a config without `model.sequence_length` the one that its training has, or that fits its data."""
+    if "sequence_length" in config.model.model_fields_set:
+        return config
+    of_job = {} if run_folder is None else read_run_config(run_folder)  # by now, a later task may have more files
+    stored = None if of_job else stored_settings(config, run_folder)
+    earlier = None if stored is None else stored["model"]["sequence_length"]
+    length = (
+        (of_job and settings_in(of_job)["model"]["sequence_length"])
+        or kept_value(config, stored, "model", "sequence_length")
+        or sample_length(config, _size_of(config.model, "max_position_embeddings"), earlier)
+        or config.model.sequence_length
+    )
+    return config.model_copy(update={"model": config.model.model_copy(update={"sequence_length": length})})
+
+
+def _with_rate(config: Config, run_folder: Path | None) -> Config:
+    """Give a config without `optimizer.lr` the one that its training has, or one that keeps what a model has learnt."""
+    model = config.model
+    if "lr" in config.optimizer.model_fields_set or not hub.has_weights(model):
+        return config
+    usual = TUNING_RATE if model.lora is None else ADAPTER_RATE
+    rate = kept_value(config, stored_settings(config, run_folder), "optimizer", "lr") or usual
+    given = config.model_dump(exclude_unset=True)
+    return from_mapping(given | {"optimizer": given.get("optimizer", {}) | {"lr": rate}})
 
 
 def _with_model_files(config: Config, run_folder: Path | None) -> Config:
@@ -37,7 +71,7 @@ def _with_model_files(config: Config, run_folder: Path | None) -> Config:
     if hub.is_on_hub(model):
         model = model.model_copy(update={"revision": hub.folder_of(model).name})  # the cache names folders by commit
     if model.vocabulary == BYTE_VOCABULARY:
-        model = model.model_copy(update={"vocabulary": _vocabulary_of(model)})
+        model = model.model_copy(update={"vocabulary": _size_of(model, "vocab_size")})
     data = config.data
     if _reads_bytes(config) and _takes_own_tokenizer(model, config, run_folder):
         data = data.model_copy(update={"tokenizer": model.path})
@@ -71,12 +105,12 @@ def _takes_own_tokenizer(model: Model, config: Config, run_folder: Path | None) 
     return True
 
 
-def _vocabulary_of(model: Model) -> int:
-    """Return the vocabulary size of a Hugging Face model, if possible without importing transformers."""
+def _size_of(model: Model, name: str) -> int | None:
+    """Return a size in the config of a Hugging Face model, if possible without importing transformers."""
     file = hub.folder_of(model) / hub.CONFIG_FILE
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        return int(json.loads(file.read_bytes())["vocab_size"])
-    return read_config(model).get_text_config().vocab_size
+        return int(json.loads(file.read_bytes())[name])
+    return getattr(read_config(model).get_text_config(), name, None)
 
 
 def _earlier_commit(config: Config, run_folder: Path | None) -> str:
