@@ -141,8 +141,10 @@ class Manifest:
     def has_data(self, identity: str, config: Config) -> bool:
         """Return whether a run with this config, whose data has this identity, goes on with the checkpoint's data."""
         data = config.data.model_dump(mode="json")
-        # The resume then compares each source, and names the way on.
-        may_be_same = migrate.may_be_read_otherwise(self.readers, settings_in(self.config)["data"], data)
+        stored = settings_in(self.config)["data"]
+        # The resume then compares each source, and names a file that has changed, and the way on.
+        has_paths = stored == data and any(source.files for source in self.place.sources)
+        may_be_same = has_paths or migrate.may_be_read_otherwise(self.readers, stored, data)
         return self.has_corpus(identity, config) or self._has_plan(data) or may_be_same
 
     def _has_plan(self, data: Mapping[str, Any]) -> bool:

@@ -56,3 +56,13 @@ def test_each_gap_and_repeat_is_found(runs: Path, count, spans, order, told):
 
 def test_a_run_whose_origin_is_gone_is_audited_from_its_place(runs: Path):
     assert audit_samples(read_record(write(runs / "branch", 2, {"web": 4}, [[(0, 4, 8)]], "deleted"))) == (0, [])
+
+
+@pytest.mark.parametrize(("start", "violations"), [(0, 0), (1, 1)])
+def test_a_source_whose_data_comes_later_is_audited_from_its_first_sample(tmp_path: Path, start, violations):
+    folder = write(tmp_path, 0, {"web": 0}, [[(0, 0, 4)], [(1, start, 4)]])
+    sources = [(name, name, 100, "7", 0) for name in ("web", "math")]
+    later = {"t": 2.0, "kind": "place", "step": 0, "sources": sources, "checkpoint": "", "run": ""}
+    with (folder / "events/a.jsonl").open("a") as events:
+        print(json.dumps(WORKER | later), file=events)
+    assert len(audit_samples(read_record(folder))[1]) == violations

@@ -153,8 +153,9 @@ def test_a_resume_names_a_text_that_has_changed():
     Path("a.txt").write_text("Rome " * 100)
     run("first", data=data)
     Path("a.txt").write_text("Oslo " * 100)
-    with pytest.raises(ConfigError, match=r"a\.txt has other contents.*ELASWAVE_MAY_DIFFER=contents"):
-        run("second", "first", data=data, training={"steps": 3})
+    for name, resume in (("second", "first"), ("first", "auto")):
+        with pytest.raises(ConfigError, match=r"a\.txt has other contents.*ELASWAVE_MAY_DIFFER=contents"):
+            run(name, resume, data=data, training={"steps": 3})
 
 
 def test_the_data_of_a_switch_may_be_made_while_the_job_runs_or_before_it_is_resumed(monkeypatch):
