@@ -128,7 +128,7 @@ def test_on_devices_the_bits_depend_neither_on_the_transport_nor_on_the_groups(
     agent = start(job, 4, restarts=0, KILLS="4:counted:1", GLOO_FOR_NCCL="apart", NODE_SIZE=node_size, **on_devices)
     assert bits(job, agent) == expected
     assert "injects its own gradient" not in job.output(agent)
-    assert any(commit.collectives for commit in job.history().commits)
+    assert all(commit.collectives for commit in job.history().commits), "groups wait for NCCL, also after a kill"
 
 
 @slow
