@@ -49,9 +49,7 @@ def interrupt_for_memory(engine: Computing, error: Exception) -> NoReturn:
         raise error
     traceback.clear_frames(error.__traceback__)  # their tensors would outlast the recovery
     stage = engine.planner.stage
-    stage.drop_passes()
-    stage.gradients.are_spent = True  # a gradient may be summed in part
-    stage.gradients.forget_records()
+    stage.gradients.forget_records()  # a gradient may be summed in part
     engine.planner.budget.note_lack(engine.planner.present_plan, member.index)
     where = stage.device if isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError) else CPU
     text = f"rank {member.rank} has run out of memory on {'its host' if where == CPU else where}"

@@ -58,7 +58,8 @@ class MemoryBudget:
         self._remedy: int = Remedy.NONE
         self._too_few = 0  # with so many computing workers, memory has run out despite all remedies
         self._own_lack: tuple[int, int] = 0, 0  # the two that this worker will ask for in the next recovery
-        self._own_room = Room(*[device.usable_memory(stage.device)] * 2)
+        self._usable = device.usable_memory(stage.device)  # when the room was measured
+        self._own_room = Room(self._usable, self._usable)
         self._proven = EMPTY_PLAN  # that of the last commit
         self._steps = 0  # committed with the present plan
         self._in_passes = 0  # the most that the passes of the present plan were seen to add
@@ -74,16 +75,15 @@ class MemoryBudget:
         No estimate refuses as many workers as have computed the last step: they get the closest plan.
         """
         stages = self._config.parallelism.stages
-        workers = counted(fastest.num_computing, "worker")
         if fastest.num_computing <= self._too_few:
-            why = f"the layers do not fit {workers}, as memory has run out again and again"
+            why = f"memory has run out again and again with {counted(fastest.num_computing, 'worker')}"
             raise ConfigError("parallelism.stages", stages, why)
         if not self._rooms or plan_within is None:
             return fastest
         plan, _, excesses = best_fit(self._config, profile, self._sizes, self._rooms, fastest, plan_within)
         if excesses and plan.num_computing < self._proven_workers:
             lacking = size(max(excesses.values()))
-            why = f"the layers do not fit {workers}: by the measured peaks, a device would lack {lacking} of memory"
+            why = f"by the measured peaks, a device would lack {lacking} of memory"
             raise ConfigError("parallelism.stages", stages, why)
         return plan
 
@@ -109,7 +109,8 @@ class MemoryBudget:
         need = self._needs(plan, _with_news(self._sizes, by_nccl, news))[member.index]
         self._in_passes = max(self._in_passes, in_passes)
         self._beyond_update = max(self._beyond_update, in_update - need.update)
-        for_plan = device.usable_memory(self._stage.device) - (in_use - need.resident)
+        self._usable = device.usable_memory(self._stage.device)
+        for_plan = self._usable - (in_use - need.resident)
         self._own_room = Room(for_plan - max(0, self._in_passes - need.passes), for_plan - self._beyond_update)
         return [[*self._own_room], [by_nccl], *news]
 
@@ -145,7 +146,10 @@ class MemoryBudget:
         if not self._is_measured:
             return [*self._own_lack]
         peaks = hash((self._sizes.layers, self._sizes.gathers_there))  # of integers, so equal in all processes
-        return [*self._own_lack, *self._own_room, self._proven.num_computing, self._proven_workers, peaks]
+        # Other processes may have taken memory since. What has become free doesn't count, as NCCL will want it back.
+        taken = max(0, self._usable - device.usable_memory(self._stage.device))
+        room = (each - taken for each in self._own_room)
+        return [*self._own_lack, *room, self._proven.num_computing, self._proven_workers, peaks]
 
     def share(self, member: Member, rows: Sequence[Sequence[int]], sum_bytes: int) -> bool:
         """Agree on all that plans depend on, by each member's `version`; return whether to plan again. Collective."""

@@ -18,6 +18,8 @@ from elaswave.errors import BenchError
 from elaswave.lab.bench.accelerator import PARTS
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import read_manifest
 
 STEPS = 17
 """Enough for a process group of torch to form behind the first ones, whose members are lost one after the other."""
@@ -101,7 +103,7 @@ def test_a_lack_of_memory_on_all_workers_is_named_and_costs_no_worker_and_no_ste
         while job.running:
             with contextlib.suppress(BenchError):
                 job.wait()
-        assert "as memory has run out again and again" in job.log()
+        assert "memory has run out again and again" in job.log()
         assert "KeyError" not in job.log()
     events = Follower(tmp_path).drain()
     commits = [event for event in events if event["kind"] == Kind.STEP_COMMITTED]
@@ -109,6 +111,32 @@ def test_a_lack_of_memory_on_all_workers_is_named_and_costs_no_worker_and_no_ste
     assert len(commits) == 10 * workers
     told = " ".join(event["message"] for event in events if event["kind"] == Kind.ERROR)
     assert {*map(int, re.findall(r"has run out of memory on pretend.*?Step (\d+) is kept", told))} == kept
+    assert read_manifest(folders.path_of_step(tmp_path / "last", 10)).digest == expected[10]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("orders", "kept"), [("3:tight", set()), ("3:recovery 6:evaluation", {"2", "5"})])
+def test_a_survivor_that_has_no_room_waits_for_the_replacement(
+    there: Starter, tmp_path: Path, orders: str, kept: set[str]
+):
+    """Its measurements tell it before, or else its memory runs out as it builds the layers."""
+    common = ["--data.held_out=8", "--data.evaluate_every_steps=5", "--model.width=128"]
+    on_cpu = history_of(there, tmp_path / "cpu", workers=1, steps=6, overrides=[*common, "--training.device=cpu"])
+    options = {
+        "module": "support.scarce_memory",
+        "variables": {"SCARCE_MEMORY": orders},
+        "faults": fault([1], "forward", 3),
+        "overrides": [*common, "--parallelism.stages=2"],
+    }
+    with MiniJob(there, tmp_path / "run", workers=2, steps=6, **options) as job:
+        history = job.wait()
+    assert digests(history) == digests(on_cpu)
+    assert [result.loss for result in history.held_out] == [result.loss for result in on_cpu.held_out]
+    events = Follower(tmp_path / "run").drain()
+    told = " ".join(str(event.get("message")) for event in events)
+    assert {*re.findall(r"has run out of memory on pretend.*?Step (\d+) is kept", told)} == kept
+    assert "by the measured peaks" in told
+    assert {event["workers"] for event in events if event["kind"] == Kind.RECOVERY} == {2}
 
 
 @pytest.mark.slow

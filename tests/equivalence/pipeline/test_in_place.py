@@ -36,7 +36,7 @@ def slow(*values):
         slow("1:stepping 0:deaf 2:deaf 3:deaf", "", {2}),
         slow("1:stepping 0:deaf 2:deaf", fault([3], "restore"), {2}),
         slow("1:stepping 0:deaf 2:deaf 3:rolled", "", {3}),
-        ("1:stepping 0:deaf 3:deaf 3:replaying", "", {3}),
+        slow("1:stepping 0:deaf 3:deaf 3:replaying", "", {3}),
     ],
 )
 def test_two_workers_on_two_nodes_may_die_at_any_moment_of_the_update(
