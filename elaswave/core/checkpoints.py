@@ -15,6 +15,7 @@ A last checkpoint that fails is tried again, and then in `other_places`.
 
 import contextlib
 import os
+import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -369,7 +370,7 @@ class Checkpoints(CheckpointWriter):
         def gather(value: Any) -> list[Any]:
             return [value] if group is None else gather_json(group, value)
 
-        for _ in self._tries(member, gather):
+        for _ in self._tries(member, gather, is_together=group is not None):
             self._written = None
             write()
             if group is None:
@@ -386,10 +387,11 @@ class Checkpoints(CheckpointWriter):
             if group is not None and self._complete_apart(gather):
                 break
         self._waits_for_mounts = True
+        self._has_stalled = False
         if self._whereabouts and (group is None or group.rank == 0):
             tell_warning(self._recorder, self._whereabouts)
 
-    def _tries(self, member: MemberCore, gather: Callable[[Any], list[Any]]) -> Iterator[None]:
+    def _tries(self, member: MemberCore, gather: Callable[[Any], list[Any]], *, is_together: bool) -> Iterator[None]:
         """Make `folder` each place in turn at which a last checkpoint is tried. Collective, after the first."""
         own_folder = self._own_folder
         assert own_folder is not None
@@ -410,9 +412,8 @@ class Checkpoints(CheckpointWriter):
             self._waits_for_mounts = False
             yield
         self._other_folder = None
-        with contextlib.suppress(OSError):
-            if temporary is not None:
-                temporary.rmdir()
+        if temporary is not None and is_together:  # otherwise others may still write there
+            shutil.rmtree(temporary, ignore_errors=True)
 
     def _describe_other_place(self, step: int, host: str) -> str:
         """Say where the last step is, and how to resume from there."""

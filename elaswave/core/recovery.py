@@ -4,6 +4,7 @@ Every view is entered in this way: the first one, one after a join or a leave, a
 """
 
 import os
+import sys
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import compress
@@ -29,9 +30,9 @@ from elaswave.core.replacements import (
 from elaswave.core.standstill import Standstill, Way, choose_way
 from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait, poll_views
-from elaswave.errors import Dismissed, LacksMemory, LaunchError, PeerLost, Unrecoverable
+from elaswave.errors import LacksMemory, LaunchError, PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
-from elaswave.run.event_fields import Recovered, RecoveryFields
+from elaswave.run.event_fields import Left, Recovered, RecoveryFields
 from elaswave.run.events import Kind, Phase
 from elaswave.run.telling import tell_warning
 
@@ -164,16 +165,21 @@ def _next_view(member: Member) -> View:
 def _wait_in_pause(member: Member, view: View, waited_s: float) -> None:
     """Wait a while in a job with fewer than `elasticity.min_workers`. A worker that must leave saves first."""
     client = member.client
+    settings = member.config.elasticity
+    # Other nodes may stay, and need this one's state if replacements come at once.
+    is_on_this_node = all(peer.node_id == client.node_id for peer in view.members)
     is_together = member.engine.can_pause_together and member.has_committed_step
     if is_together and view.epoch > member.entered_epoch and (waited_s > BRIEF_PAUSE_S or client.is_leaving):
         member.views.enter(view)
         with suppress(PeerLost):  # any newer view ends this one, which is no failure
             _relink(member, view, {}, is_same_view=False)
             member.engine.wait_in_pause(waited_s)
-    elif client.is_leaving and not is_together:
+    elif client.node_signal and not is_together and (is_on_this_node or waited_s > settings.leave_timeout_s / 2):
         member.engine.save_alone()
         client.depart()
-        raise Dismissed("this node is leaving")
+        member.leaving.depart()
+        member.recorder.emit(Left, step=member.step, reason="asked to leave")
+        sys.exit(bootstrap.EXIT_FENCED if client.was_signalled else 0)
     else:
         poll_views(member)
 

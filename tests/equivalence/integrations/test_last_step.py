@@ -1,10 +1,15 @@
 """The run of a config keeps its last step, and so does any run that ends early."""
 
+import re
+import shutil
+from pathlib import Path
+
 import pytest
 from support.training import digests, history_of
 
 from elaswave.errors import BenchError
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import read_manifest
 
 KEEPING = ("--checkpoint.save_last=true", "--parallelism.stages=2")
@@ -20,8 +25,12 @@ def test_a_later_run_resumes_from_it(starter, folder):
         assert read_manifest(folders.resolve(str(run))).digest == trained[steps[-1]]
 
 
-def test_a_save_that_fails_fails_the_job(starter, folder):
+def test_a_save_that_fails_goes_to_another_place_and_fails_the_job(starter, folder):
     folder.mkdir(exist_ok=True)
     (folder / folders.LAST_SUBFOLDER).touch()
-    with pytest.raises(BenchError, match="the training has finished, but its last checkpoint of step 2"):
+    with pytest.raises(BenchError, match="the training has finished, but its last checkpoint of step 2") as caught:
         history_of(starter, folder, workers=2, steps=2, overrides=KEEPING)
+    named = re.search(r"Step 2 is saved in (\S+)", str(caught.value))
+    assert named, caught.value
+    assert not report_damage(Path(named[1]))
+    shutil.rmtree(Path(named[1]).parent)

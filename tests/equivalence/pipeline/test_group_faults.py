@@ -10,8 +10,20 @@ import pytest
 import torch
 from support import pretended
 from support.scripts import grouped_script
-from support.training import HELD_S, PATIENT, TINY, MiniJob, Starter, digests, fault, history_of, wait_until
+from support.training import (
+    HELD_S,
+    PATIENT,
+    TINY,
+    WAIT_TIMEOUT_S,
+    MiniJob,
+    Starter,
+    digests,
+    fault,
+    history_of,
+    wait_until,
+)
 
+from elaswave.base.clock import Deadline
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.reports.summary import build_report
@@ -140,11 +152,43 @@ def test_without_a_complete_group_and_a_replacement_the_last_step_is_saved(start
     faults = fault([0], "backward", 7)
     with MiniJob(starter, folder, workers=2, config=CONFIG, faults=faults, overrides=[TENSOR, *settings]) as job:
         wait_until(lambda: job.ended(1) and not job.running)
-    assert "no group of 2 workers is complete, and no replacement has come within 2.00 s. The job ends after step 6" in job.log()
+    assert (
+        "no group of 2 workers is complete, and no replacement has come within 2.00 s. The job ends after step 6"
+        in job.log()
+    )
     saved = folder / "last/step-00000006"
     assert read_manifest(saved).digest == one_group[1][6]
     state, expected = (read_parameters(path, ["exp_avg"]) for path in (saved, checkpoint(one_group[0], 6)))
     torch.testing.assert_close(state, expected, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("phase", "step", "lack"),
+    [("backward", 6, TENSOR), ("gather", 7, TENSOR), ("gather", 7, "--elasticity.min_workers=2")],
+)
+def test_a_waiting_job_answers_a_stop(starter, folder: Path, one_group, phase: str, step: int, lack: str) -> None:
+    overrides = [TENSOR, lack, "--checkpoint.save_last=true"]
+    with MiniJob(starter, folder, workers=2, config=CONFIG, faults=fault([0], phase, 7), overrides=overrides) as job:
+        assert job.ended(WAIT_TIMEOUT_S) is not None
+        wait_until(lambda: len(job.service.view.members) == 1)
+        job.service.leave(Deadline(WAIT_TIMEOUT_S))
+    assert [event["step"] for event in events_of(folder, Kind.STOPPED)] == [step]
+    assert read_manifest(folder / f"last/step-{step:08d}").digest == one_group[1][step]
+    assert events_of(folder, Kind.STEP_COMMITTED)[-1]["step"] == step
+
+
+@pytest.mark.slow
+def test_survivors_that_the_layers_do_not_fit_wait_for_the_replacement(starter, folder: Path, one_group) -> None:
+    overrides = [TENSOR, TWO_STAGES, "--planner.layers_gib=0.00024"]
+    with MiniJob(
+        starter, folder, config=CONFIG, faults=fault([1], "forward"), overrides=overrides, replace=False
+    ) as job:
+        assert job.ended(WAIT_TIMEOUT_S) is not None
+        wait_until(lambda: bool(events_of(folder, Kind.WAITING)))
+        job.spawn(1)
+        assert digests(job.wait()) == one_group[1]
+    assert events_of(folder, Kind.WAITING)[0]["message"].startswith("the model does not fit 3 workers")
 
 
 @pytest.mark.slow

@@ -56,6 +56,18 @@ def test_the_first_save_of_a_job_moves_a_deadline_that_runs_already(tmp_path):
     assert saving.passed()
 
 
+def test_a_stop_lasts_as_long_as_its_write(tmp_path):
+    clock = SetClock()
+    deadline = StopDeadline(Elasticity(), tmp_path, clock=clock)
+    estimate = StopEstimate(Elasticity(), tmp_path)
+    for _ in range(3600):
+        clock.now += 1.0
+        assert not deadline.passed()
+        estimate.note_writing(1.0)
+    clock.now *= 4
+    assert deadline.passed()
+
+
 def test_a_save_gets_its_time_from_all_launchers_without_the_run_folder(tmp_path, monkeypatch):
     settings = Elasticity()
     clock = SetClock()

@@ -1,6 +1,7 @@
 """Milestones stay beside the newest checkpoints, and a branch from one leaves its trunk alone."""
 
 import copy
+from collections import Counter
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,7 +23,7 @@ from elaswave.reports.history import build_history
 from elaswave.reports.page import page
 from elaswave.reports.summary import build_report
 from elaswave.run.events import Kind, Recorder
-from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint import folders, kept_file, pruning
 
 
 def save(folder, steps, run: str, **settings) -> list[int]:
@@ -45,6 +46,31 @@ def test_milestones_stay_also_when_a_later_run_asks_for_none(tmp_path: Path, sto
 
 def test_the_next_checkpoint_takes_the_place_of_a_milestone_that_a_failure_has_cost(tmp_path: Path):
     assert save(tmp_path, [10, 20, 31, 40, 50], "20260101-000000-a", save_retain_interval=30, keep=1) == [31, 50]
+
+
+def test_a_replacement_marks_no_milestone_that_the_run_has_resumed_from():
+    config = from_mapping({"checkpoint": {"folder": "unused", "every_steps": 5, "save_retain_interval": 10}})
+    resumed, replacement = (Checkpoints(config, None, Recorder()) for _ in range(2))
+    resumed.origin_step = 10
+    replacement.learn_stored_step(resumed.stored_step)
+    assert [step for step in (15, 20) if replacement.is_milestone(step)] == [20]
+
+
+@pytest.mark.parametrize("store", ["", "memory://"])
+def test_a_save_opens_only_the_newest_manifests(tmp_path: Path, store: str, monkeypatch: pytest.MonkeyPatch):
+    opened = Counter[int]()
+
+    def counting(read):
+        return lambda folder: (opened.update([folders.step_of(folder)]), read(folder))[1]
+
+    for name in ("has_manifest", "read_manifest", "run_of"):
+        monkeypatch.setattr(pruning, name, counting(getattr(pruning, name)))
+    folder = f"{store}{tmp_path}"
+    assert save(folder, range(10, 310, 10), "20260101-000000-a", save_retain_interval=10) == [*range(10, 310, 10)]
+    assert max(opened.values()) == 3
+    opened.clear()
+    assert len(save(folder, range(310, 410, 10), "20260102-000000-a")) == 32
+    assert opened[10] == 2, "a run with another interval looks at each milestone once"
 
 
 @pytest.mark.parametrize("every_steps", [0, 4])
