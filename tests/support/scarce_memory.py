@@ -38,7 +38,7 @@ class Scarcity:
 
         def note_step(engine):
             self._step = engine.member.step + 1
-            if engine.member.has_committed_step and self._takes("tight"):
+            if engine.plan.epoch == 1 and self._takes("tight"):  # a replacement has no peak yet
                 self._limit = round(1.2 * pretend.counts().bytes_most)
                 pretend.limit_memory(self._limit)
             return size_step(engine)

@@ -22,6 +22,7 @@ from elaswave.engines.pipeline import restore, vote
 from elaswave.engines.pipeline.execution import boundary, loss, messages
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.execution.mates import Mates
+from elaswave.engines.pipeline.execution.memory_meter import MemoryMeter
 from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
 from elaswave.engines.pipeline.recovery_reports import RecoveryReports
 from elaswave.errors import BenchError
@@ -92,6 +93,7 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     replace(RecoveryReports, "is_uncommitted_somewhere", lambda *_: False)
     replace(restore, "_inexact_placements", lambda *_: frozenset())  # all machines round alike
     replace(SlicedLayers, "compare_with_whole", lambda *_: None)  # a trial before the first step, of seconds
+    replace(MemoryMeter, "begin", lambda *_, **__: None)  # a real job measures ever fewer steps
     replace(loss, "MEAN_CHECKS_MAX", 0)  # a real job checks one micro-batch
     replace(attention, "_all_installed_for", lambda _: ["FA3"])
     replace(attention_registry, "activate_flash_attention_impl", partial(setattr, told, "attention"))
