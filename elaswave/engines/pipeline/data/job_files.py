@@ -24,7 +24,6 @@ from elaswave.base.spelling import did_you_mean
 from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.training import Source, tasks_of
 from elaswave.engines.pipeline.data.contents import digest_of
-from elaswave.engines.pipeline.data.course import STILL_MISSING
 from elaswave.engines.pipeline.data.files import TRAIN
 from elaswave.engines.pipeline.data.known_files import KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
@@ -33,6 +32,7 @@ from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.models.hub import TOKENIZER_FILE
 from elaswave.engines.pipeline.models.tokenizer import files_beside
 from elaswave.errors import ConfigError, DeadlineExceeded
+lazy from elaswave.engines.pipeline.data.course import STILL_MISSING
 
 FILES_FOLDER = "files"  # in the run folder
 WHOLE_BYTES = 1 << 30  # the most that a listing reads to know files by all their bytes
