@@ -22,6 +22,7 @@ from elaswave.base.patches import Patch
 from elaswave.config.loading import apply_overrides, from_mapping, read_toml, settings_in
 from elaswave.engines.deepspeed.config import ZeroConfig, read_config
 from elaswave.engines.deepspeed.library import import_deepspeed
+from elaswave.engines.pipeline.data.completion import with_rate
 from elaswave.errors import ConfigError, NotElastic
 
 DEEPSPEED_CONFIG = Patch(
@@ -399,6 +400,9 @@ def _without_auto(settings: Mapping[str, Any], values: Mapping[str, Any]) -> dic
     implied = SIZE_KEYS if sum(isinstance(size, int) for size in sizes) == len(SIZE_KEYS) - 1 else ()
     if (rate := look_up(settings, "optimizer.params.lr")) not in (None, AUTO):
         values = apply_overrides(values, [f"--optimizer.lr={rate}"])
+    elif look_up(values, "model.path") and look_up(values, "optimizer.lr") is None:  # the default depends on the model
+        of_model = from_mapping({name: values.get(name, {}) for name in ("model", "checkpoint")})
+        values = apply_overrides(values, [f"--optimizer.lr={with_rate(of_model, None).optimizer.lr}"])
 
     def filled(block: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
         for name, value in block.items():

@@ -188,6 +188,13 @@ def test_auto_has_the_value_of_the_config(tmp_path):
     assert config_with(auto, tmp_path, "--optimizer.lr=2e-3") == config_with(numbers, tmp_path)
 
 
+def test_an_auto_rate_is_that_of_a_pretrained_model(tmp_path):
+    for name in ("config.json", "model.safetensors"):
+        (tmp_path / name).touch()
+    (tmp_path / "ds.json").write_text(json.dumps({TOTAL: 8, "optimizer": {"type": "AdamW", "params": {"lr": "auto"}}}))
+    assert "--optimizer.lr=2e-05" in overrides_of(str(tmp_path / "ds.json"), 2, given=[f"--model.path={tmp_path}"])
+
+
 def test_a_file_that_leaves_all_to_the_trainer_changes_nothing(tmp_path):
     assert config_with(FOR_TRAINER, tmp_path).model_dump() == load(tmp_path / "job.toml").model_dump()
 

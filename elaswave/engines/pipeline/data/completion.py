@@ -33,7 +33,7 @@ def complete(config: Config, run_folder: Path | None = None) -> Config:
     Completing it again changes nothing.
     """
     if config.model.name == "transformers":
-        config = _with_rate(_with_length(_with_model_files(config, run_folder), run_folder), run_folder)
+        config = with_rate(_with_length(_with_model_files(config, run_folder), run_folder), run_folder)
     return with_stored_final_rate(config, run_folder)
 
 
@@ -53,10 +53,10 @@ def _with_length(config: Config, run_folder: Path | None) -> Config:
     return config.model_copy(update={"model": config.model.model_copy(update={"sequence_length": length})})
 
 
-def _with_rate(config: Config, run_folder: Path | None) -> Config:
+def with_rate(config: Config, run_folder: Path | None) -> Config:
     """Give a config without `optimizer.lr` the one that its training has, or one that keeps what a model has learnt."""
     model = config.model
-    if "lr" in config.optimizer.model_fields_set or not hub.has_weights(model):
+    if "lr" in config.optimizer.model_fields_set or model.name != "transformers" or not hub.has_weights(model):
         return config
     usual = TUNING_RATE if model.lora is None else ADAPTER_RATE
     rate = kept_value(config, stored_settings(config, run_folder), "optimizer", "lr") or usual

@@ -70,6 +70,16 @@ def test_a_ramp_and_later_blends_have_the_bits_of_resumes_with_these_changes(num
     assert of_steps(planned, "samples", "total_tokens")[-1] == (28, 112)
 
 
+def test_a_ramp_that_is_over_and_a_switch_that_never_comes_refuse_no_resume():
+    training = {"train_batch_size": 4, "micro_batch_size": 2, "rampup_batch_size": [2, 2, 4], "steps": 3}
+    data = {"switches": [{"step": 12, "source": "tokens", "path": "math.npy"}]}
+    run("first", training=training, data=data)
+    larger = training | {"train_batch_size": 8, "micro_batch_size": 4, "steps": 4}
+    assert of_steps(run("second", "first", training=larger, data=data), "step", "samples") == [(4, 16)]
+    with pytest.raises(ConfigError, match="rampup_batch_size"):
+        run("empty", "auto", training=larger, data=data)
+
+
 def test_length_and_schedule_in_tokens_hold_across_another_batch():
     training = {"train_tokens": 160, "steps": None}
     optimizer = {"schedule": "linear", "warmup_tokens": 32, "decay_ratio": 0.5, "lr": 0.5, "min_lr": 0.0}
