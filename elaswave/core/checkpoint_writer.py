@@ -94,18 +94,21 @@ class CheckpointWriter:
         `on_complete` is called if this worker publishes the checkpoint, at once or when all parts are written.
         """
         save = Save(step, on_complete, SYSTEM.monotonic())
-        try:
-            outcome = self.watch(partial(self._outcome_of, save, write))
-        except TimeoutError as stall:
-            outcome = Outcome(step=step, problem=str(stall))
+        outcome = self._outcome_after(save, self._await(Writing(partial(self._outcome_of, save, write))))
         self._note(save, outcome)
         return outcome
 
     def watch[Result](self, write: Callable[[], Result]) -> Result:
         """Call `write` in a thread, and wait while it makes progress; raise its error, or TimeoutError if it stalls."""
-        writing = Writing(write)
+        return self._result_of(self._await(Writing(write)))
+
+    def _await[Result](self, writing: Writing[Result]) -> Writing[Result]:
         while writing.is_moving(self.patience.quiet_max_s):
             self._wait_a_moment(writing)
+        return writing
+
+    def _result_of[Result](self, writing: Writing[Result]) -> Result:
+        """Return the result of a write that doesn't move any more; if it has stalled, give it up, and raise."""
         if writing.is_alive():
             writing.is_abandoned = self._has_stalled = True
             raise TimeoutError(_stalled(self.patience.quiet_max_s))
@@ -166,19 +169,24 @@ class CheckpointWriter:
         writings = (job.writing for job in (self._writer, self._publisher))
         return next((writing for writing in writings if writing and writing.is_moving(quiet_max_s)), None)
 
-    def abandon_writes(self) -> None:
-        """Give up the writes that still run in the background, so that this worker can begin another."""
-        self.poll()
-        for job in (self._writer, self._publisher):
-            if job.writing is not None:
-                job.writing.is_abandoned = self._has_stalled = True
-                job.save = job.writing = None
-
     def poll(self) -> None:
-        """Record the outcomes of the writes and publications that have ended in the background."""
+        """Record the outcomes of the writes and publications that have ended in the background, or have stalled."""
         for job in (self._writer, self._publisher):
-            if (ended := job.take()) is not None:
-                self._note(*ended)
+            if (
+                job.save is not None
+                and job.writing is not None
+                and not job.writing.is_moving(self.patience.quiet_max_s)
+            ):
+                save, writing = job.save, job.writing
+                job.save = job.writing = None
+                with suppress(PeerLost, Fenced):  # the next wait for the others raises it again
+                    self._note(save, self._outcome_after(save, writing))
+
+    def _outcome_after(self, save: Save, writing: Writing[Outcome]) -> Outcome:
+        try:
+            return self._result_of(writing)
+        except TimeoutError as stall:
+            return Outcome(step=save.step, problem=str(stall))
 
     def _note(self, save: Save, outcome: Outcome) -> None:
         """Record a published checkpoint, or keep a written or failed part until the members have agreed on it."""
@@ -375,16 +383,6 @@ class _Job:
     @property
     def is_running(self) -> bool:
         return self.writing is not None and self.writing.is_alive()
-
-    def take(self) -> tuple[Save, Outcome] | None:
-        """Return the finished save and its outcome, once; None while it runs, or if there is none."""
-        if self.save is None or self.writing is None or self.is_running:
-            return None
-        save, writing = self.save, self.writing
-        self.save = self.writing = None
-        with suppress(PeerLost, Fenced):  # the next wait for the others raises it again
-            return save, writing.result()
-        return save, Outcome(step=save.step)
 
 
 def _stalled(quiet_s: float) -> str:

@@ -191,6 +191,7 @@ class Checkpoints(CheckpointWriter):
         return interval > 0 and step // interval > last_saved // interval
 
     def note_commit(self, step: int) -> None:
+        self._has_stalled = False
         self._other_folder = None
         self._whereabouts = ""
         if self.is_due(step):
@@ -206,8 +207,7 @@ class Checkpoints(CheckpointWriter):
 
     def is_unsaved(self, step: int, group: Group) -> bool:
         """Wait for all earlier checkpoints, and return whether the last step is still to be written. Collective."""
-        if not self.finish_all_saves(group):
-            self.abandon_writes()
+        self.finish_all_saves(group)
         return self.saves_at_end and step > self.saved_step
 
     @property
@@ -376,8 +376,7 @@ class Checkpoints(CheckpointWriter):
             if group is None:
                 has_failed = self.tell_own_problems() and self.saved_step < step
             else:
-                if not self.finish_saves(group):
-                    self.abandon_writes()
+                self.finish_saves(group)
                 has_failed = self.saved_step < step
             self._first_failure = self._first_failure or self.last_failure
             if not has_failed:
@@ -387,7 +386,6 @@ class Checkpoints(CheckpointWriter):
             if group is not None and self._complete_apart(gather):
                 break
         self._waits_for_mounts = True
-        self._has_stalled = False
         if self._whereabouts and (group is None or group.rank == 0):
             tell_warning(self._recorder, self._whereabouts)
 

@@ -231,7 +231,6 @@ def save_before_failing(member: Member, error: BaseException | None, write: Call
     checkpoints.stop_estimate.begin_saving()
     was_saved = checkpoints.saved_step == step
     member.engine.wait_saved()
-    checkpoints.abandon_writes()
     checkpoints.tell_own_problems()
     is_unsaved = step > max(checkpoints.stored_step, checkpoints.tried_step)
     if choose_way(Standstill(error=error, is_unsaved=is_unsaved, is_wanted=checkpoints.saves_at_end)) is Way.SAVE:

@@ -130,7 +130,7 @@ class StopEstimate:
     def note_writing(self, seconds: float) -> None:
         """Note that this worker has waited so much longer for a write, which no launcher may cut off."""
         self._writing_s += seconds
-        needed_s = RESERVE * (max(self._steps_s) + self._writing_s)
+        needed_s = RESERVE * (min(self._steps_s) + self._writing_s)
         if needed_s > self._granted_s:
             self._request(2.0 ** math.ceil(math.log2(needed_s)))  # so that a long write makes few requests
 

@@ -271,6 +271,25 @@ def test_a_checkpoint_that_a_failure_has_cost_is_written_at_the_next_step(warm: 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["stage-2", "told-2"], ids=["it gives up", "its folder fails at a stop"])
+def test_the_last_step_outlasts_a_dead_worker_and_a_failing_folder(warm: Starter, folder: Path, expected, name: str):
+    (first := folder / "first").mkdir(parents=True)
+    faults = fault([1], "reduce", 6) if name == "stage-2" else ""
+    if not faults:
+        (first / "last").touch()
+    words = "--run.name", name, "--checkpoint.save_last=true", "--elasticity.tries=1"
+    with MiniJob(
+        warm, first, steps=STEPS, workers=2, faults=faults, overrides=words, module=SCRIPT, replace=False
+    ) as job:
+        while job.running:
+            assert job.ended(200), job.log()
+    (saved,) = (event["path"] for event in Follower(first).drain() if event["kind"] == Kind.CHECKPOINT)
+    resumed = losses(run(warm, folder / "second", "stage-2", f"--checkpoint.resume={saved}", workers=1))
+    shutil.rmtree(Path(saved).parent)
+    assert resumed == pytest.approx({step: loss for step, loss in expected.items() if step > 5}, rel=1e-4)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "last"), [("failed-2", 4), ("told-2", 5)])
 def test_an_early_end_saves_its_step_without_an_interval(warm: Starter, folder: Path, expected, name: str, last: int):
     first = folder / "first"

@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.training import digests, history_of
+from support.training import WAIT_TIMEOUT_S, MiniJob, digests, digests_alone, fault, history_of
 
 from elaswave.errors import BenchError
 from elaswave.state.checkpoint import folders
@@ -23,6 +23,16 @@ def test_a_later_run_resumes_from_it(starter, folder):
         trained = digests(history_of(starter, run, workers=2, steps=steps[-1], overrides=words))
         assert [*trained] == steps
         assert read_manifest(folders.resolve(str(run))).digest == trained[steps[-1]]
+
+
+@pytest.mark.slow
+def test_a_job_that_gives_up_saves_the_shard_of_the_dead_from_its_snapshot(starter, folder):
+    words = (*KEEPING, "--elasticity.tries=1")
+    with MiniJob(starter, folder, workers=3, faults=fault([0], "backward"), overrides=words, replace=False) as job:
+        while job.running:
+            assert job.ended(WAIT_TIMEOUT_S), job.log()
+    saved = folders.resolve(str(folder), damage=report_damage)
+    assert read_manifest(saved).digest == digests_alone(starter, 6)[2]
 
 
 def test_a_save_that_fails_goes_to_another_place_and_fails_the_job(starter, folder):

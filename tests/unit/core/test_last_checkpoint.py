@@ -137,6 +137,17 @@ def test_a_stalled_write_is_given_up_for_another_place_and_never_completes(tmp_p
     assert [path.parent.parent.name for path in tmp_path.rglob("elaswave.json")] == ["last"]
 
 
+def test_a_stalled_write_in_the_background_makes_way_for_the_next(tmp_path: Path, clock: SetClock):
+    own = checkpoints_of(tmp_path)
+    goes_on = threading.Event()
+    own.start_writing(2, lambda _: folders.Outcome(step=goes_on.wait(30)))
+    assert not own.tell_own_problems()
+    clock.now += own.patience.quiet_max_s
+    assert own.tell_own_problems()
+    assert not own.is_writing
+    goes_on.set()
+
+
 def test_a_write_in_the_calling_thread_shows_its_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(checkpoint_writer, "FINISH_POLL_S", 0.0)
     own = checkpoints_of(tmp_path)

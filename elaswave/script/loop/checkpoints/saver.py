@@ -75,7 +75,6 @@ class StateSaver:
         """
         step = self._member.step
         self.wait()
-        self._checkpoints.abandon_writes()
         if self._checkpoints.saved_step == step:
             return
         try:
