@@ -211,6 +211,20 @@ def test_a_job_that_is_short_of_workers_says_so_and_goes_on_with_more(job: Train
 
 
 @pytest.mark.slow
+def test_a_long_pause_saves_the_step_and_goes_on_with_a_new_node(job: TrainJob, fault_free: dict[int, str]):
+    command = job.command(
+        "--elasticity.min_workers=2", "--elasticity.wait_for_workers_s=30", "--checkpoint.save_last=true"
+    )
+    _, second = (job.torchrun(1, "1:8", command=command) for _ in range(2))
+    job.wait_running(1, 2)
+    second.kill()
+    saved = job.wait("checkpoint")
+    job.torchrun(1, "1:8", command=command)
+    job.finish(fault_free, [0, -signal.SIGKILL, 0])
+    assert saved["step"] < max(fault_free)
+
+
+@pytest.mark.slow
 def test_workers_that_do_not_fit_are_told_why_and_the_others_go_on(job: TrainJob, fault_free: dict[int, str]):
     good = job.torchrun(1, "1:8")
     other_torch = [str(ROOT / "tests/support/scripts/other_torch.py"), "--config", str(job.config)]

@@ -163,12 +163,9 @@ def test_without_a_complete_group_and_a_replacement_the_last_step_is_saved(start
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("phase", "step", "lack"),
-    [("backward", 6, TENSOR), ("gather", 7, TENSOR), ("gather", 7, "--elasticity.min_workers=2")],
-)
-def test_a_waiting_job_answers_a_stop(starter, folder: Path, one_group, phase: str, step: int, lack: str) -> None:
-    overrides = [TENSOR, lack, "--checkpoint.save_last=true"]
+@pytest.mark.parametrize(("phase", "step"), [("backward", 6), ("gather", 7)])
+def test_a_waiting_job_answers_a_stop(starter, folder: Path, one_group, phase: str, step: int) -> None:
+    overrides = [TENSOR, "--checkpoint.save_last=true"]
     with MiniJob(starter, folder, workers=2, config=CONFIG, faults=fault([0], phase, 7), overrides=overrides) as job:
         assert job.ended(WAIT_TIMEOUT_S) is not None
         wait_until(lambda: len(job.service.view.members) == 1)
