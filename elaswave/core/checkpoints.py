@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
 from elaswave.communicator.group import Group
@@ -200,6 +201,16 @@ class Checkpoints(CheckpointWriter):
     def note_failure(self) -> None:
         super().note_failure()
         self.of_script.note_failure()
+
+    def find_published(self) -> None:
+        """Look for the checkpoint that a failure may have interrupted: its writer may have published it, and died.
+
+        One member does so, and the others learn of it with the next reports.
+        """
+        step = self._interrupted_step
+        if step > self.saved_step and self.folder is not None:
+            run = outages.attempt(partial(folders.run_of, self.path_of(step)), None)
+            self.saved_step = max(self.saved_step, step if run == self.run else 0)
 
     def finish_all_saves(self, group: Group, timeout_s: float | None = None) -> bool:
         """Wait until the job's and the script's checkpoints are complete or have failed; see `finish_saves`."""

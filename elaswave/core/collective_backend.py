@@ -239,6 +239,10 @@ class CollectiveBackend:
             self._await_view(everyone)
         return False
 
+    def let_through(self, error_class: type[Exception]) -> None:
+        """Raise errors of this class as they are, as the engine recovers from them by itself."""
+        self.own_errors += (error_class,)
+
     def set_partners(
         self, partners_in: Callable[[Group], Sequence[int]], is_all_to_all: Callable[[Group], bool] = lambda _: False
     ) -> None:

@@ -203,6 +203,10 @@ class Member(MemberCore):
         """Whether this worker has left on purpose, or is not needed."""
         return self.leaving.has_left
 
+    def set_given_config(self, config: Config) -> None:
+        """Name the user's own config, if this member was made with one that has an engine's values."""
+        self.given_config = config
+
     def close(self) -> None:
         """Release this training's resources; the connections stay open if the process stays in the job for another."""
         watch(Config, is_on=True)  # for a further job of this process

@@ -97,6 +97,8 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
             member.restart.after_lost_state(error)
     if has_failed:  # only now, as a recovery may commit a step whose checkpoint is due
         member.checkpoints.note_failure()
+        if member.entered_view.oldest().worker_id == member.client.worker_id:  # a new member knows of no save
+            member.checkpoints.find_published()
 
 
 def _enter_view(

@@ -86,7 +86,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     client, communicator = connect(config)
     recorder = session.open_recorder(config)
     member = Member(config, client, communicator, recorder, open_probe(recorder))
-    member.given_config = given
+    member.set_given_config(given)
     training = Training(member, deepspeed_settings, build)
     member.set_engine(training)
     return Job(training)

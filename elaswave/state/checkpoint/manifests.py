@@ -132,7 +132,7 @@ class Manifest:
         options = (self.made.keys() & made.keys()) - {SEED_SETTING}
         return (
             self.step > older.step
-            and (self.corpus == older.corpus or older._has_plan(settings_in(self.config)["data"]))
+            and (self.corpus == older.corpus or older.has_plan(settings_in(self.config)["data"]))
             and self.setting("training", "seed") == older.setting("training", "seed")
             and all(self.made[name] == made[name] for name in options)
             and not changed_code(older.code, self.code)
@@ -145,9 +145,9 @@ class Manifest:
         # The resume then compares each source, and names a file that has changed, and the way on.
         has_paths = stored == data and any(source.files for source in self.place.sources)
         may_be_same = has_paths or migrate.may_be_read_otherwise(self.readers, stored, data)
-        return self.has_corpus(identity, config) or self._has_plan(data) or may_be_same
+        return self.has_corpus(identity, config) or self.has_plan(data) or may_be_same
 
-    def _has_plan(self, data: Mapping[str, Any]) -> bool:
+    def has_plan(self, data: Mapping[str, Any]) -> bool:
         """Return whether a config plans the same switches to the same paths.
 
         Their files may be made at any time, so no identity tells that. A resume compares each source that was begun.

@@ -16,6 +16,7 @@ from support.simulation.state import Held, pieces, placed
 
 from elaswave.communicator.reports import exchange
 from elaswave.config import Config, from_mapping
+from elaswave.config.readers import Reader
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
 from elaswave.core.ownership import CheckpointLeases
@@ -150,6 +151,8 @@ class Report:
 
 class Arithmetic(Engine):
     """The training of one worker."""
+
+    readers = frozenset({Reader.PIPELINE})
 
     def __init__(self, worker: SimWorker) -> None:
         self._worker, self._member, self._state = worker, worker.member, State()

@@ -182,7 +182,8 @@ def test_another_kind_of_run_is_refused(tmp_path: Path, config: dict, told: str)
 def test_settings_that_change_the_bits_are_told(tmp_path: Path):
     folder = folders.path_of_step(made(tmp_path, 4), 4)
     config = from_mapping({"optimizer": {"lr": 0.5}, "elasticity": {"spares": 3}})
-    assert check_manifest(read_manifest(folder), config, folder) == ("optimizer.lr = 0.5, was 0.003",)
+    told = check_manifest(read_manifest(folder), config, folder)
+    assert told == ("optimizer.lr = 0.5, was 0.003", "optimizer.min_lr = 0.05, was 0.0003")
 
 
 def test_settings_that_are_younger_than_a_checkpoint_had_their_defaults(tmp_path: Path):

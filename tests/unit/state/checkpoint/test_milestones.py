@@ -48,6 +48,18 @@ def test_the_next_checkpoint_takes_the_place_of_a_milestone_that_a_failure_has_c
     assert save(tmp_path, [10, 20, 31, 40, 50], "20260101-000000-a", save_retain_interval=30, keep=1) == [31, 50]
 
 
+@pytest.mark.parametrize(("writer", "is_lost"), [("20260102-000000-a", False), ("20260101-000000-a", True)])
+def test_a_checkpoint_is_not_lost_if_its_writer_has_died_after_it_was_whole(tmp_path: Path, writer: str, is_lost: bool):
+    settings = {"folder": str(tmp_path), "every_steps": 10, "save_retain_interval": 10}
+    survivor = Checkpoints(from_mapping({"checkpoint": settings}), Path("20260102-000000-a"), Recorder())
+    survivor.note_commit(10)
+    save(tmp_path, [10], writer)
+    survivor.note_failure()
+    survivor.find_published()
+    survivor.learn(12, [survivor.save_report()], informs_user=False)
+    assert (survivor.is_due(12), survivor.is_milestone(12)) == (is_lost, is_lost)
+
+
 def test_a_replacement_marks_no_milestone_that_the_run_has_resumed_from():
     config = from_mapping({"checkpoint": {"folder": "unused", "every_steps": 5, "save_retain_interval": 10}})
     resumed, replacement = (Checkpoints(config, None, Recorder()) for _ in range(2))
