@@ -439,7 +439,7 @@ class RunState:
 
     def _on_death(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Note that a worker has died, and return a message the first time, unless the run has finished."""
-        rank = event.get("rank")
+        rank = None if event.get("rank") == -1 else event.get("rank")  # -1: it had not joined yet
         evidence = event.get("evidence", "")
         if rank is not None and not self._rank_state(rank).is_faulty:
             self._rank_state(rank).remark = f"died: {evidence}"
