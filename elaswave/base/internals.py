@@ -28,7 +28,7 @@ PYTHON_INTERNALS = Patch(
     ),
     reason=(
         "Forked workers start and end as Python's own processes do, the command line suggests options, a loop is "
-        "followed through its iterators, and new secrets are noticed."
+        "followed through its iterators, new secrets are noticed, and so are the settings that a script reads."
     ),
     tested="python",
     switch="None.",
@@ -123,7 +123,8 @@ PIPELINE_INTERNALS = Patch(
     reason=(
         "A pipeline copies layers with their hooks, and checks and runs their graphs one by one. `plan` sizes them. "
         "The trial pass looks among all live tensors for activations that a layer keeps. "
-        "An error is traced to a `GradScaler` by the frames of its traceback."
+        "An error is traced to a `GradScaler` by the frames of its traceback. "
+        "A scheduler's state includes its closures."
     ),
     tested="torch",
     switch="Only with pipeline parallelism.",

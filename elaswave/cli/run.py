@@ -27,6 +27,7 @@ from elaswave.config.loading import check_overrides, setting_names
 from elaswave.config.schema import Checkpoint, Run
 from elaswave.errors import ConfigError
 from elaswave.faults import scenario
+from elaswave.faults.coordination import FAULTS
 from elaswave.launch import launch_settings
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.command import Command, program_words, short_path
@@ -238,7 +239,7 @@ def job_variables(
     if spares is not None:
         variables[launch_settings.SPARES_VARIABLE] = str(spares)
     if faults is not None:
-        variables[scenario.FAULTS] = os.path.abspath(faults)
+        variables[FAULTS] = os.path.abspath(faults)
     return variables
 
 

@@ -18,7 +18,7 @@ from elaswave.cli.agents import JobSpec, agent_environment, torchrun_words
 from elaswave.cli.run import job_variables
 from elaswave.config.given import SETTINGS_VARIABLE
 from elaswave.control.protocol.secret import variables_on_one_machine
-from elaswave.faults.scenario import FAULTS
+from elaswave.faults.coordination import FAULTS
 from elaswave.launch import bootstrap
 from elaswave.launch.agent.fork_server import ForkServer
 from elaswave.launch.command import Command, program_words

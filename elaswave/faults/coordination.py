@@ -10,10 +10,11 @@ from random import Random
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.files import write_file
 from elaswave.errors import ConfigError
-from elaswave.faults.fault import Fault
-from elaswave.faults.scenario import Scenario, load, scenario_toml
 from elaswave.reports.ranks import RankState
+lazy from elaswave.faults.fault import Fault
+lazy from elaswave.faults.scenario import Scenario, load, scenario_toml
 
+FAULTS = "ELASWAVE_FAULTS"  # path of the scenario whose faults workers inject into themselves
 FOLDER = "faults"
 POLL_S = 0.2  # how often a worker looks for new scenarios
 

@@ -14,6 +14,7 @@ from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
 from elaswave.errors import ConfigError, LaunchError
 from elaswave.faults.coordination import (
+    FAULTS,
     FaultRequests,
     agree_on_victims,
     choose_victims,
@@ -22,12 +23,12 @@ from elaswave.faults.coordination import (
     is_released,
     ranks_hit,
 )
-from elaswave.faults.fault import Fault, Worker
-from elaswave.faults.scenario import FAULTS, Scenario, check_engine, load
 from elaswave.reports.ranks import RankState
 from elaswave.run.events import Recorder, StepPart
 from elaswave.run.run_folder import FIRST_RUN_FOLDER, RUN_FOLDER_VARIABLE, end_probation
 lazy from elaswave.engines.pipeline.engine import PipelineEngine  # few jobs have faults that need it
+lazy from elaswave.faults.fault import Fault, Worker
+lazy from elaswave.faults.scenario import Scenario, check_engine, load
 lazy from elaswave.state.zero import snapshot_ring
 
 AWAIT_S = 2.0  # for a fault from outside; it never comes if other victims are missing, or if no launcher watches

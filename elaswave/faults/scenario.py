@@ -65,7 +65,6 @@ __all__ = [
     "scenario_toml",
 ]
 
-FAULTS = "ELASWAVE_FAULTS"  # path of the scenario whose faults workers inject into themselves
 OTHER_WORDS = {"type": "what", "kind": "what", "action": "what", "worker": "ranks", "duration": "for_s"}
 """Keys that users guess, and those that they mean."""
 

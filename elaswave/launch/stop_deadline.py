@@ -24,8 +24,9 @@ from elaswave.base.files import write_file
 from elaswave.base.formatting import duration
 from elaswave.base.log import Notices, log
 from elaswave.config import Elasticity
-from elaswave.launch import mailbox, spot
+from elaswave.launch import mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
+lazy from elaswave.launch import spot
 
 REQUEST_FILE = "stop_timeout_s"  # in the run folder; absent while the settings allow enough
 RESERVE = 2.0  # a stop may first have to wait for a periodic checkpoint
@@ -34,7 +35,7 @@ STEPS_COMPARED = 3  # the shortest of so many counts: one long step may have com
 
 def notice_s(settings: Elasticity) -> float:
     """Return the seconds between the scheduler's signal and its kill; 0 if that isn't known."""
-    return settings.notice_s or spot.NOTICE_S.get(settings.spot_cloud, 0.0)
+    return settings.notice_s or (spot.NOTICE_S[settings.spot_cloud] if settings.spot_cloud else 0.0)
 
 
 def stop_timeout_s(settings: Elasticity, run_folder: Path | None, mailboxes: Iterable[Mailbox] = ()) -> float:

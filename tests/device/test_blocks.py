@@ -161,7 +161,8 @@ def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str],
     stage = SimpleNamespace(
         device=DEVICE, weights=weights, refresh_device_weights=lambda: shown.refresh(weights), bind=lambda: None
     )
-    shards = SimpleNamespace(layout=layout, index=0, optimizer=SimpleNamespace(host_slot=lambda: (slot, None)))
+    optimizer = SimpleNamespace(host_slot=lambda: (slot, None), master_on_device=lambda: None)
+    shards = SimpleNamespace(layout=layout, index=0, optimizer=optimizer)
     member = SimpleNamespace(collective_backend=SimpleNamespace(is_on=False))
     own = torch.cat([new[start:stop] for start, stop in layout.ranges(0)])
     slot = SimpleNamespace(tensors={MASTER: own})

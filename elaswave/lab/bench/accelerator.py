@@ -12,7 +12,7 @@ from typing import Any
 from elaswave.base.clock import Deadline
 from elaswave.config import Collectives, Numerics
 from elaswave.errors import BenchError, ConfigError
-from elaswave.faults.scenario import FAULTS
+from elaswave.faults.coordination import FAULTS
 from elaswave.lab.bench.harness.jobs import run_python
 from elaswave.lab.bench.harness.result import (
     PROGRESS,

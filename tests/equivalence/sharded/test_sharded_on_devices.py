@@ -104,17 +104,27 @@ def test_a_loss_at_any_moment_changes_no_bit(grid, settings, mishaps, node_size,
     assert violations(check(job.run_folder)) == []
 
 
-def test_model_parallel_collectives_stay_on_the_device_and_match_the_built_in_transport(job: TrainJob):
-    command = [str(ROOT / "tests/support/scripts/carried_collectives_script.py")]
+def costs_of_carried_collectives(job: TrainJob, *settings: str) -> list[dict[str, int]]:
+    command = [str(ROOT / "tests/support/scripts/carried_collectives_script.py"), *settings]
     environment = {"GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0"}
     agent = job.torchrun(3, command=command, environment=pretended.environment() | environment)
     assert job.ended(agent) == 0, job.story()
     (costs,) = map(json.loads, re.findall(r"^costs (.*)", job.output(agent), re.MULTILINE))
-    assert costs["by the links"]["bytes to the host"] > 0
-    assert costs["by NCCL"]["bytes to the host"] == costs["by NCCL"]["hidden waits"] == 0
-    assert costs["by NCCL"]["beside"] == costs["by NCCL"]["operations"] > 0, "DTensor's collectives are asynchronous"
-    backends = [commit.collectives for commit in job.history().commits if commit.step in (1, costs["last step"])]
-    assert Counter(map(bool, backends)) == {False: 3, True: 3}, "a step counts for NCCL if that has carried all of it"
+    return costs
+
+
+def test_model_parallel_collectives_wait_for_nccl_and_stay_on_the_device(job: TrainJob):
+    costs = costs_of_carried_collectives(job)
+    assert {of_batch["bytes to the host"] for of_batch in costs} == {0}
+    assert costs[-1]["hidden waits"] == 0
+    assert costs[-1]["beside"] == costs[-1]["operations"] > 0, "DTensor's collectives are asynchronous"
+    assert [bool(commit.collectives) for commit in job.history().commits] == [True] * 6
+
+
+def test_model_parallel_collectives_have_the_same_results_on_the_built_in_transport(job: TrainJob):
+    costs = costs_of_carried_collectives(job, "--elasticity.collectives=links")
+    assert all(of_batch["bytes to the host"] > 0 for of_batch in costs)
+    assert not any(commit.collectives for commit in job.history().commits)
 
 
 @pytest.mark.slow

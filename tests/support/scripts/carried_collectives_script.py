@@ -1,6 +1,6 @@
-"""One tensor-parallel group on the pretended accelerator calls every collective, until NCCL has carried two steps.
+"""One tensor-parallel group on the pretended accelerator calls every collective, for two steps.
 
-It checks each result, and prints as JSON what the model's own collectives have cost in a batch.
+It checks each result, and prints as JSON what the model's own collectives have cost in each batch.
 """
 
 import json
@@ -100,7 +100,7 @@ for name in ("all_gather", "shift"):
     count_calls(name)
 torch.manual_seed(0)
 loader = DataLoader(torch.randn(64, WIDTH), 6)
-with ew.join(ew.load_config(None, ["--elasticity.script_state=explicit"])) as job:
+with ew.join(ew.load_config(None, ["--elasticity.script_state=explicit", *sys.argv[1:]])) as job:
     mesh = job.mesh(tp=SIZE)
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4))).to(job.device)
     styles = ColwiseParallel(), RowwiseParallel(output_layouts=Shard(0)), ColwiseParallel(input_layouts=Shard(0))
@@ -109,8 +109,8 @@ with ew.join(ew.load_config(None, ["--elasticity.script_state=explicit"])) as jo
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     job.keep(model, optimizer)
     group, rank = mesh["tp"].get_group(), mesh["tp"].get_local_rank()
-    costs, by_nccl = {}, 0
-    for step in job.steps(loader, steps=1000):
+    costs = []
+    for step in job.steps(loader, steps=2):
         for x in step:
             check_collectives(group, rank)
             check_ring(group, rank)
@@ -118,12 +118,9 @@ with ew.join(ew.load_config(None, ["--elasticity.script_state=explicit"])) as jo
             model(copy_to_device(x, job.device)).square().mean().backward()
             of_batch = costs_so_far()
             of_batch.subtract(before)
-            costs.setdefault("by the links", of_batch)
+            costs.append(of_batch)
         optimizer.step()
         check_collectives(dist.group.WORLD, dist.get_rank())
         check_messages(dist.get_rank())
-        by_nccl += of_batch["operations"] > 0
-        if by_nccl == 2:
-            break
     if job.is_main:
-        sys.stdout.write(f"costs {json.dumps(costs | {'by NCCL': of_batch, 'last step': step.number})}\n")
+        sys.stdout.write(f"costs {json.dumps(costs)}\n")

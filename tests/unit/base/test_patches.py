@@ -25,7 +25,9 @@ SETTINGS += ("torch.backends.", "torch.utils.deterministic.")
 OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-internals", "gpu-gate"}
 PARTS = {
     "base/heap.py": "its callers declare what they do with it",
+    "config/readers.py": "python-internals",
     "engines/pipeline/execution/trial_pass.py": "pipeline-internals",
+    "engines/pipeline/scheduler_state.py": "pipeline-internals",
     "engines/pipeline/script_optimizer.py": "pipeline-internals",
     "engines/pipeline_script/variables.py": "loop-inspection",
     "engines/sharded/fsdp/held_tensors.py": "fsdp-resharding",

@@ -12,7 +12,6 @@ from typing import Any
 from elaswave.config import Config, Model, from_mapping, settings_in
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import BINARY, BYTE_VOCABULARY
-from elaswave.engines.pipeline.models import hub
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import CONFIG_FILE
 from elaswave.run.run_folder import read_config as read_run_config
@@ -20,6 +19,7 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.checkpoint.stored_settings import kept_value, stored_settings, with_stored_final_rate
 lazy from elaswave.engines.pipeline.data.sample_length import sample_length
+lazy from elaswave.engines.pipeline.models import hub
 lazy from elaswave.engines.pipeline.models.huggingface import read_config  # slow to import, but reads any config
 
 TEXT_SOURCES = ("datasets", "stdlib", "text")

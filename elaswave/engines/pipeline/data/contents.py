@@ -6,11 +6,11 @@ from os.path import basename
 
 import numpy as np
 
-from elaswave.engines.pipeline.data.columns import IGNORED
 from elaswave.engines.pipeline.data.known_files import FileArray
 from elaswave.engines.pipeline.data.listing import Listing
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.state.checkpoint.manifests import FileDigests
+lazy from elaswave.engines.pipeline.data.columns import IGNORED
 
 DIGEST_BLOCKS = 256
 DIGEST_BLOCK_TOKENS = 1 << 16

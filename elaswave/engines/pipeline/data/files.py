@@ -23,9 +23,9 @@ from elaswave.config.suffixes import (
 )
 from elaswave.engines.pipeline.data import splits
 from elaswave.engines.pipeline.data.splits import DESCRIPTION, FEW, NAME_THE_FILES, TRAIN, is_companion
-from elaswave.engines.pipeline.data.text_files import is_text, wrapper_format
 from elaswave.engines.pipeline.data.token_folders import corpus_among, in_words
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.data.text_files import is_text, wrapper_format
 
 Tell = Callable[[str], None]
 """A function that tells the user a line about the data."""

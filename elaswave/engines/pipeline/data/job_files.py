@@ -29,10 +29,10 @@ from elaswave.engines.pipeline.data.known_files import KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
 from elaswave.engines.pipeline.data.sources import check_untrained, file_sources, naming
 from elaswave.engines.pipeline.data.token_files import Shards
-from elaswave.engines.pipeline.models.hub import TOKENIZER_FILE
-from elaswave.engines.pipeline.models.tokenizer import files_beside
 from elaswave.errors import ConfigError, DeadlineExceeded
 lazy from elaswave.engines.pipeline.data.course import STILL_MISSING
+lazy from elaswave.engines.pipeline.models.hub import TOKENIZER_FILE
+lazy from elaswave.engines.pipeline.models.tokenizer import files_beside
 
 FILES_FOLDER = "files"  # in the run folder
 WHOLE_BYTES = 1 << 30  # the most that a listing reads to know files by all their bytes

@@ -18,9 +18,9 @@ from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.token_folders import in_words
 from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
-from elaswave.engines.pipeline.models import hub
-from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokenizer
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.models import hub
+lazy from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokenizer
 
 SCAN_TOKENS = 1 << 22  # tokens to check before the run; the others are checked when they are used
 SCANNED_SOURCES = 16  # a larger blend shares the tokens of so many

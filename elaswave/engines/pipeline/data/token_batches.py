@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
-from elaswave.engines.pipeline.data.columns import DOCUMENT_START, IGNORED
 from elaswave.engines.pipeline.data.contents import digest_of
 from elaswave.engines.pipeline.data.sources import check_vocabulary
 from elaswave.engines.pipeline.data.token_cache import Rows
+lazy from elaswave.engines.pipeline.data.columns import DOCUMENT_START, IGNORED
 
 
 class RowDataset:

@@ -17,9 +17,9 @@ import numpy as np
 from elaswave.base.clock import Deadline
 from elaswave.base.file_lock import locked
 from elaswave.base.files import make_private_folder, write_file
-from elaswave.engines.pipeline.data.columns import DOCUMENT_START
 from elaswave.engines.pipeline.data.known_files import FileArray, KnownFile, Reader, know
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.data.columns import DOCUMENT_START
 
 CACHE_VARIABLE = "XDG_CACHE_HOME"
 TOKENIZING_S = 7 * 24 * 3600.0

@@ -21,11 +21,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from elaswave.engines.pipeline.data.columns import IGNORED
 from elaswave.engines.pipeline.data.known_files import FileArray, Reader
 from elaswave.engines.pipeline.data.listing import Listing
-from elaswave.engines.pipeline.data.text_files import CONTROLS, SNIFFED_BYTES, wrapper_format
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.data.columns import IGNORED
+lazy from elaswave.engines.pipeline.data.text_files import CONTROLS, SNIFFED_BYTES, wrapper_format
 
 PROBED_SHARDS = 64
 LLM_C_HEADER_BYTES = 1024

@@ -21,18 +21,18 @@ from elaswave.config import Data
 from elaswave.config.suffixes import format_of, is_table
 from elaswave.config.training import BINARY
 from elaswave.engines.pipeline.data import token_cache
-from elaswave.engines.pipeline.data.columns import Kind, Row
-from elaswave.engines.pipeline.data.documents import encode_completions, encode_documents
 from elaswave.engines.pipeline.data.files import TRAIN, Tell, ignore
 from elaswave.engines.pipeline.data.known_files import FileArray, KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import Listing, listing_of
-from elaswave.engines.pipeline.data.row_files import encoding_of, has_rows, rows_of
-from elaswave.engines.pipeline.data.text_files import joined_bytes, text_parts
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
-from elaswave.engines.pipeline.models.tokenizer import digests_of, end_of_text, load_tokenizer
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.data.chats import encode_chats
+lazy from elaswave.engines.pipeline.data.columns import Kind, Row
+lazy from elaswave.engines.pipeline.data.documents import encode_completions, encode_documents
+lazy from elaswave.engines.pipeline.data.row_files import encoding_of, has_rows, rows_of
+lazy from elaswave.engines.pipeline.data.text_files import joined_bytes, text_parts
+lazy from elaswave.engines.pipeline.models.tokenizer import digests_of, end_of_text, load_tokenizer
 
 Tokens = np.ndarray | FileArray | Shards | Rows
 STDLIB_BYTES_MAX = 4 << 20

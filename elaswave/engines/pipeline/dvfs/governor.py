@@ -24,11 +24,16 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.config import Config, DvfsBackend
-from elaswave.engines.pipeline.dvfs import backends
-from elaswave.engines.pipeline.dvfs.backends import Backend, Simulated, open_backend
-from elaswave.engines.pipeline.dvfs.throttle import Throttle
 from elaswave.engines.pipeline.execution.executor import MarkPart
-from elaswave.engines.pipeline.planner.dvfs import (
+from elaswave.engines.pipeline.planner.plan import Plan
+from elaswave.errors import ConfigError
+from elaswave.launch.worker.node_client import given_local_rank
+from elaswave.run.event_fields import ClocksApplied, CommitFields
+from elaswave.run.events import Recorder, StepPart
+lazy from elaswave.engines.pipeline.dvfs import backends
+lazy from elaswave.engines.pipeline.dvfs.backends import Backend, Simulated, open_backend
+lazy from elaswave.engines.pipeline.dvfs.throttle import Throttle
+lazy from elaswave.engines.pipeline.planner.dvfs import (
     AvailableClocks,
     Clocks,
     choose_again,
@@ -36,11 +41,6 @@ from elaswave.engines.pipeline.planner.dvfs import (
     common_clocks,
     nominal_step_s,
 )
-from elaswave.engines.pipeline.planner.plan import Plan
-from elaswave.errors import ConfigError
-from elaswave.launch.worker.node_client import given_local_rank
-from elaswave.run.event_fields import ClocksApplied, CommitFields
-from elaswave.run.events import Recorder, StepPart
 
 NOT_YET = 0  # reported in place of a clock by a member that has not applied the last choice yet, or sets no clock
 SAMPLES = 10  # a real device's clock is the median of so many readings, each at the end of a pass
@@ -154,6 +154,8 @@ class Governor:
 
     def open(self, location: WorkerLocation) -> None:
         """Take control of this worker's device. If it is a core, this thread is pinned to it from now on."""
+        if self._config.dvfs.backend is DvfsBackend.OFF:
+            return
         self._device = device_of(self._config.dvfs.backend, location)
         self._backend = open_backend(self._config.dvfs, [self._device])
         if (backend := self._backend) is not None:

@@ -20,7 +20,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.secret import VARIABLE, job_secret
 from elaswave.control.service.node import NodeService
 from elaswave.errors import BenchError
-from elaswave.faults.scenario import FAULTS
+from elaswave.faults.coordination import FAULTS
 from elaswave.lab.bench.harness.forked import FORK, STOP_TIMEOUT_S, Child
 from elaswave.launch import bootstrap
 from elaswave.launch.agent.fork_server import SCRIPT_MODULES, AdoptedProcess, ForkServer
