@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 import pytest
-from support.agents import TORCHRUN
+from support.agents import COLD, TORCHRUN
 from support.terminal import Terminal
 from support.torchrun_job import ROOT, TrainJob
 
@@ -126,7 +126,7 @@ def test_a_job_left_alone_for_weeks_saves_at_slurms_notice_and_goes_on_from_a_wh
 
     (newest / "__0_0.distcp").write_bytes(b"")
     job.hurry()
-    again = job.torchrun(2, command=command("never"))
+    again = job.torchrun(2, command=command("never"), launcher=COLD)  # torch reads HOME when it loads
     assert job.ended(again) == 0, job.story()
     assert job.output(again).count(f"skipping {newest}, which is damaged") == 1
     assert f"resumes from {older}" in job.output(again)
