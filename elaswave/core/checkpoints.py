@@ -39,7 +39,7 @@ from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Resumed
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.run_folder import first_run_folder, parent_of_runs, utc_stamp
-from elaswave.run.telling import tell_warning
+from elaswave.run.telling import is_followed, tell_warning
 from elaswave.state.checkpoint import folders, other_places, pruning
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
@@ -399,6 +399,8 @@ class Checkpoints(CheckpointWriter):
         self._waits_for_mounts = True
         if self._whereabouts and (group is None or group.rank == 0):
             tell_warning(self._recorder, self._whereabouts)
+            if is_followed():  # the command prints the events, but their folder may have failed with the checkpoints'
+                log.warning(self._whereabouts)
 
     def _tries(self, member: MemberCore, gather: Callable[[Any], list[Any]], *, is_together: bool) -> Iterator[None]:
         """Make `folder` each place in turn at which a last checkpoint is tried. Collective, after the first."""

@@ -9,15 +9,18 @@ To notice that, `sys.argv` is a subclass of `list`.
 import dis
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from importlib.machinery import SourceFileLoader
 from itertools import pairwise
 from traceback import walk_stack
-from types import CodeType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
+from elaswave.base.user_code import is_user_code
 from elaswave.config import Config, ScriptState
 from elaswave.config.given import Given, given_to_launcher, loaded, settings_among
 from elaswave.config.readers import Reader, Unread, is_users_code, unread, was_read
@@ -100,7 +103,7 @@ def unread_by_script(config: Config, readers: AbstractSet[Reader]) -> list[Unrea
     settings = [x._replace(why=x.why + remedy) for x in unread(config, readers) if not was_read(config, x)]
     if not settings or config.elasticity.script_state is ScriptState.EXPLICIT:
         return settings
-    named = _attributes_in_running_code()
+    named = _attributes_in_user_code()
     unseen = () if loaded.was_called else [given.key.split(".")[:2] for given in given_to_launcher(os.environ)]
     return [x for x in settings if (x.section, x.name) not in named or [x.section, x.name] in unseen]
 
@@ -125,9 +128,23 @@ def _moved_to_launcher(settings: Sequence[Given]) -> Command:
     return Command.of_this_job().with_settings(values, in_place_of=[(given.key, given.value) for given in settings])
 
 
-def _attributes_in_running_code() -> set[tuple[str, str]]:
-    """Return each `a.b` that the user's code on the stack, or a function in it, reads of some object."""
-    codes = [frame.f_code for frame, _ in walk_stack(None) if is_users_code(str(frame.f_globals.get("__name__")))]
+def _code_of_imports(names: dict[str, Any], seen: set[str]) -> Iterator[CodeType]:
+    """Yield the code of the user's own modules that a namespace has imported, or imported from, and so on."""
+    for value in [*names.values()]:
+        module = sys.modules.get(str(value.__module__)) if issubclass(type(value), FunctionType | type) else value
+        loader = vars(module).get("__loader__") if type(module) is ModuleType else None
+        if isinstance(loader, SourceFileLoader) and loader.path not in seen and is_user_code(loader.path):
+            seen.add(loader.path)
+            with suppress(OSError, SyntaxError):  # the file may have been edited since
+                yield from filter(None, [loader.get_code(loader.name)])
+            yield from _code_of_imports(vars(module), seen)
+
+
+def _attributes_in_user_code() -> set[tuple[str, str]]:
+    """Return each `a.b` that the user's code on the stack, or in the modules that it imports, reads of some object."""
+    frames = [frame for frame, _ in walk_stack(None) if is_users_code(str(frame.f_globals.get("__name__")))]
+    seen = set[str]()
+    codes = [code for frame in frames for code in (frame.f_code, *_code_of_imports(frame.f_globals, seen))]
     for code in codes:
         codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
     return {

@@ -1,6 +1,7 @@
 """A setting that was given counts, or the user is told; a script's own options are left to it."""
 
 import argparse
+import importlib
 import os
 import sys
 
@@ -91,3 +92,13 @@ def test_a_script_that_keeps_its_processes_is_told_what_only_a_job_would_read(mo
     monkeypatch.setenv(SETTINGS_VARIABLE, "--elasticity.tries=3 --run.name=a --run.tensorboard=true")
     unused_settings.warn_without_job()
     assert capsys.readouterr().err.startswith("elaswave: run.tensorboard: no effect")
+
+
+def test_a_module_of_the_script_may_read_a_setting_only_in_the_loop(start, tmp_path, monkeypatch):
+    start()
+    config = load(None, ["--optimizer.beta1=0.8"])
+    assert [setting.name for setting in unused_settings.unread_by_script(config, set())] == ["beta1"]
+    (tmp_path / "own_momentum.py").write_text("def momentum(config):\n    return config.optimizer.beta1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(globals(), "momentum", importlib.import_module("own_momentum").momentum)
+    assert unused_settings.unread_by_script(config, set()) == []

@@ -8,6 +8,7 @@ from elaswave.config.training import TOKEN_SOURCES
 from elaswave.engines.pipeline.data.job_files import num_present, with_tasks
 from elaswave.engines.pipeline.data.sources import held_out_sources, read_source
 from elaswave.engines.pipeline.data.token_cache import Rows
+from elaswave.errors import ConfigError
 
 STREAM_LENGTH = 1024  # a stream has no length of its own, and a model's longest may need more memory than any GPU has
 
@@ -29,6 +30,10 @@ def sample_length(config: Config, limit: int | None, earlier: int | None = None)
     """
     present = with_tasks(config, 1 if earlier else num_present(config))
     data = present.data
+    missing = [source for source in trained_sources(config) if source not in trained_sources(present)]
+    if not earlier and (rows := next((source for source in missing if source.kind == "datasets"), None)):
+        why = "is to be made later, so the length of its rows is unknown; set model.sequence_length, or mend the path"
+        raise ConfigError(rows.key, rows.path, why)
     sources = [*trained_sources(present), *held_out_sources(present)]
     if any(source.kind not in TOKEN_SOURCES for source in sources):
         return None

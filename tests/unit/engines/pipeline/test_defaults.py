@@ -172,3 +172,12 @@ def test_a_script_of_0_7_goes_on_with_the_seed_of_the_setting(resume):
     whole = tuned(1, "--training.seed=7", *saving("old"))
     as_of_0_7("old")
     assert tuned(1, *saving("old"), f"--checkpoint.resume={resume}") == whole[4:]
+
+
+def test_rows_that_are_made_later_need_a_given_length():
+    write_model()
+    later = '--data.switches=[{step = 5, source = "datasets", path = "later.jsonl"}]'
+    with pytest.raises(ConfigError, match=r"later\.jsonl.* is to be made later.* set model\.sequence_length"):
+        complete(load(None, [*ROWS, later]))
+    assert complete(load(None, [*ROWS, later, "--model.sequence_length=512"])).model.sequence_length == 512
+    assert complete(load(None, [*ROWS, later.replace("datasets", "tokens")])).model.sequence_length == 299
