@@ -151,6 +151,8 @@ def note_departure(member: Member, reason: str) -> None:
 def note_dismissal(member: Member, dismissed: Dismissed) -> None:
     """Record that this worker leaves, as the job has ended before it could take part."""
     member.engine.dismiss()
+    if member.views.newest_epoch:  # it has got a rank, so its node would take its end for a failure
+        member.client.depart()
     note_departure(member, str(dismissed))
 
 

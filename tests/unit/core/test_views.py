@@ -1,12 +1,14 @@
 """The path through the views is the same for all, however many of them each has seen."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.topology import View, ViewMember
+from elaswave.core.ending import note_dismissal
 from elaswave.core.views import WorkerViews, at_boundary, end_of_interruptions, first_interrupting
 from elaswave.errors import Dismissed, Fenced
 
@@ -106,6 +108,15 @@ def test_a_worker_begins_with_the_first_view_that_has_it_and_never_enters_a_paus
     assert course.next_to_enter("a", epoch_of_peers=0) is None
     course.note_received(view(3, "abc"))
     assert course.next_to_enter("a", epoch_of_peers=0) == view(3, "abc")
+
+
+@pytest.mark.parametrize("has_rank", [True, False])
+def test_a_worker_that_has_got_its_rank_too_late_tells_its_node_that_it_leaves(has_rank: bool) -> None:
+    member = Mock(views=WorkerViews(), step=0)
+    if has_rank:
+        member.views.note_received(replace(view(2, "a"), finished=True))
+    note_dismissal(member, Dismissed("the job was done"))
+    assert member.client.depart.call_count == has_rank
 
 
 def test_a_view_that_ends_the_job_or_lacks_the_worker_ends_the_worker() -> None:
