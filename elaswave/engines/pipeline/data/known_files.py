@@ -1,7 +1,8 @@
 """Knows a file by its contents, and reads it only for as long as it has them.
 
-A file's times never refuse it. They only tell when its contents must be compared again. Files are read, not mapped, as
-a map of a file that shrinks ends its process with SIGBUS.
+A file's times tell when its contents must be compared again. Only a file that is too large for that, and is written
+while it is being read, is refused by them. Files are read, not mapped, as a map of a file that shrinks ends its process
+with SIGBUS.
 """
 
 import hashlib
@@ -17,8 +18,8 @@ from typing import Any, Self
 import numpy as np
 
 from elaswave.base.clock import SYSTEM, Deadline
-from elaswave.base.log import warn_once, worker_log
 from elaswave.errors import ConfigError
+from elaswave.launch.command import MAY_DIFFER, may_differ
 
 PROBES = 16
 PROBE_BYTES = 4096
@@ -28,8 +29,8 @@ TICK_S = 0.02  # two writes within this time may give a file the same times
 QUIET_S = 0.5  # a file that differs, and is not written for so long, is no copy on its way
 COPYING_S_MAX = 5.0  # below the time after which a worker counts as hung
 WRITTEN = (
-    "files of the data were touched or written since the job began. They are too large to be compared whole; the job "
-    f"goes on, as their sizes and {PROBES} blocks of each are the same"
+    "was written or touched since the job began, and is too large to be compared whole; if it has the same contents, "
+    f"resume. With {MAY_DIFFER}=contents, a job goes on in such a case"
 )
 
 type Stamp = tuple[int, int, int, int]  # a file's size, the times of its contents and of its inode, and that inode
@@ -166,8 +167,9 @@ class Reader:
         present = opened.describe(known.size if known.whole else 0)
         if replace(present, stamp=known.stamp) != known:
             return False
-        if not known.whole and present.stamp[2] / 1e9 > self._made_s and present.stamp[1::2] != known.stamp[1::2]:
-            warn_once(worker_log, WRITTEN)
+        is_written = present.stamp[2] / 1e9 > self._made_s and present.stamp[1::2] != known.stamp[1::2]
+        if is_written and not known.whole and not may_differ("contents", os.environ):
+            raise ConfigError(self._key, known.name, WRITTEN)
         self.file = present
         return True
 

@@ -85,19 +85,21 @@ def test_a_read_waits_for_a_copy_that_is_on_its_way(monkeypatch):
     assert stream_of(data) == TOKENS.tolist()
 
 
-def test_a_file_that_is_too_large_to_be_read_whole_is_compared_by_probes_and_the_job_says_so(monkeypatch):
-    warnings = []
-    monkeypatch.setattr(known_files, "warn_once", lambda _, text: warnings.append(text))
+def test_a_file_that_is_too_large_to_be_read_whole_is_named_if_it_is_written_between_its_probes(monkeypatch):
     monkeypatch.setattr(job_files, "WHOLE_BYTES", 0)
+    monkeypatch.setattr(known_files, "SYSTEM", type("Clock", (), {"wall": lambda: 0.0}))
     np.save("a.npy", TOKENS)
     data = worker(config_of("tokens", "a.npy")).dataset
+    os.chmod("a.npy", 0o600)
     assert data.sample(0).tolist() == [0, 1, 2, 3, 4]
-    assert not warnings
-    monkeypatch.setattr(known_files, "SYSTEM", type("Clock", (), {"wall": lambda: 0.0}))
-    data = worker(config_of("tokens", "a.npy")).dataset
-    os.utime("a.npy", (1, 1))
+    with open("a.npy", "r+b") as file:
+        file.seek(known_files.PROBE_BYTES + 2)
+        file.write(b"\1\0")
+    os.utime("a.npy", (1, 1))  # a write within the clock's tick would have the same time
+    with pytest.raises(ConfigError, match=r"a\.npy.* was written or touched"):
+        data.sample(0)
+    monkeypatch.setenv("ELASWAVE_MAY_DIFFER", "contents")
     assert data.sample(0).tolist() == [0, 1, 2, 3, 4]
-    assert warnings == [known_files.WRITTEN]
     np.save("a.npy", TOKENS[::-1])
     with pytest.raises(ConfigError, match=r"a\.npy.* has changed"):
         data.sample(0)
