@@ -27,9 +27,8 @@ def deviations(bench):
             counts_by_point=Counter(),
             replicas=dict(enumerate(replicas, start=1)),
         )
-        found = bench(
-            "consistency", campaign=lambda *given: given[2].append(one), measure_silent_corruption=lambda *_: None
-        )["contenders"]
+        left_out = dict.fromkeys(["measure_silent_corruption", "draw_jobs"], lambda *_: None)
+        found = bench("consistency", campaign=lambda *given: given[2].append(one), **left_out)["contenders"]
         return {name: found[name]["loss_deviation"]["median"] for name in BEHAVIOURS & found.keys()}
 
     return of
