@@ -48,6 +48,13 @@ heartbeat_s = 0.1
 """
 
 
+def left_in_shared_memory(run_folder: Path) -> list[Path]:
+    """Return our files in /dev/shm, but for the semaphores of other runs' workers, as other tests run meanwhile."""
+    pids = {str(event.get("pid")) for event in Follower(run_folder).stream()}
+    files = Path("/dev/shm").glob("*elaswave*")
+    return [file for file in files if not file.name.startswith("sem.") or file.name.split("-")[2] in pids]
+
+
 class TrainJob(Agents):
     """Agents, what they print, and the events of their workers.
 
@@ -184,7 +191,7 @@ class TrainJob(Agents):
     def check_clean(self) -> None:
         """No process of the job, no shared memory and no socket is left."""
         assert not self.left_over()
-        assert not [path for path in Path("/dev/shm").iterdir() if "elaswave" in path.name]
+        assert not left_in_shared_memory(self._follower.run_folder)
         assert not listeners(self.port)
 
     # -- processes --------------------------------------------------------------------------------------------

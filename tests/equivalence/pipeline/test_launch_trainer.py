@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from support.agents import END_S, LOOK_S, processes_of
 from support.terminal import CTRL_C, HIDES_CURSOR, SHOWS_CURSOR, Terminal
-from support.torchrun_job import CONFIG, ROOT, STEPS, TrainJob
+from support.torchrun_job import CONFIG, ROOT, STEPS, TrainJob, left_in_shared_memory
 from support.training import wait_until
 
 from elaswave.base.clock import Deadline
@@ -96,7 +96,7 @@ def check_interrupted(session: Session, terminal: Terminal) -> None:
     assert "Traceback" not in terminal.text
     assert terminal.raw.rfind(SHOWS_CURSOR) >= terminal.raw.rfind(HIDES_CURSOR)
     assert not session.left_over()
-    assert not [path for path in Path("/dev/shm").iterdir() if "elaswave" in path.name]
+    assert not left_in_shared_memory(session.place / "runs/latest")
 
 
 COMMANDS = {"launch": ["launch", "configs/train/gpt_tiny.toml", "--workers", "3"], "demo": ["demo", "--workers", "3"]}
