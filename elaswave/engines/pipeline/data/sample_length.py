@@ -30,11 +30,12 @@ def sample_length(config: Config, limit: int | None, earlier: int | None = None)
     """
     present = with_tasks(config, 1 if earlier else num_present(config))
     data = present.data
-    missing = [source for source in trained_sources(config) if source not in trained_sources(present)]
-    if not earlier and (rows := next((source for source in missing if source.kind == "datasets"), None)):
+    trained = trained_sources(present)
+    later = trained_sources(config)[len(trained) :]
+    if not earlier and (rows := next((source for source in later if source.kind == "datasets"), None)):
         why = "is to be made later, so the length of its rows is unknown; set model.sequence_length, or mend the path"
         raise ConfigError(rows.key, rows.path, why)
-    sources = [*trained_sources(present), *held_out_sources(present)]
+    sources = [*trained, *held_out_sources(present)]
     if any(source.kind not in TOKEN_SOURCES for source in sources):
         return None
     longest_row, streams = 0, []
