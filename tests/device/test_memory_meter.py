@@ -28,7 +28,8 @@ def test_the_layers_peaks_add_up_to_that_of_the_passes_without_a_wait_or_a_reset
         for number, layer in enumerate(layers):
             x = layer(x)
             meter.note_forward(number, x if number < 3 else None)
-        torch.autograd.grad(x, inputs, x)
+        with torch.autograd.set_multithreading_enabled(False):  # a device's thread frees its last tensor at any time
+            torch.autograd.grad(x, inputs, x)
         del x
         meter.note_backward(0)
     _, in_passes, _ = meter.end_step()
