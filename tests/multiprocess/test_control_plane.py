@@ -39,40 +39,40 @@ def identity(worker):
     return worker.wait("connected")["worker_id"]
 
 
-def test_workers_join_in_order_and_finish():
+def test_workers_join_in_order_and_finish_and_spares_are_dismissed_then():
     with Cluster() as cluster:
         service, workers = form(cluster, 2)
         assert wait_formed(service).ranks() == (0, 1)
+        spare = cluster.spare(service)
+        cluster.sink.wait("spare")
         for worker in workers:
             worker.tell("finish")
             assert worker.exit_code() == 0
+        spare.wait("dismissed")
+        assert spare.exit_code() == 0
         wait_finished(service)
         assert service.finished
         assert service.view.finished
         assert service.view.departed == {identity(w) for w in workers}
 
 
-def test_a_killed_worker_is_dropped_and_replaced_in_its_rank():
+def test_a_killed_worker_is_replaced_in_its_rank_and_several_killed_at_once_share_few_views():
     with Cluster() as cluster:
-        service, workers = form(cluster, 3)
+        service, workers = form(cluster, 4)
         workers[1].kill()
-        for survivor in (workers[0], workers[2]):
-            assert survivor.wait("view", ranks=[0, 2])["departed"] == []
-        cluster.worker(service, 1).wait("joined", rank=1)
-        workers[0].wait("view", ranks=[0, 1, 2], epoch=3)
+        for survivor in (workers[0], *workers[2:]):
+            assert survivor.wait("view", ranks=[0, 2, 3])["departed"] == []
+        replacement = cluster.worker(service, 1)
+        replacement.wait("joined", rank=1)
+        workers[0].wait("view", ranks=[0, 1, 2, 3], epoch=3)
         death = cluster.sink.wait("death")
         assert (death["rank"], death["pid"]) == (1, workers[1].pid)
-
-
-def test_several_killed_at_once_share_few_views():
-    with Cluster() as cluster:
-        _, workers = form(cluster, 4)
-        for victim in workers[1:]:
+        for victim in (replacement, *workers[2:]):
             victim.kill()
-        assert workers[0].wait("view", ranks=[0])["epoch"] <= 4
+        assert workers[0].wait("view", ranks=[0])["epoch"] <= 3 + 3
 
 
-def test_a_spare_takes_the_lost_rank_in_the_same_view():
+def test_a_spare_takes_the_lost_rank_in_the_same_view_and_a_stopped_worker_is_evicted_and_killed():
     with Cluster() as cluster:
         service, workers = form(cluster, 2)
         spare = cluster.spare(service)
@@ -81,6 +81,9 @@ def test_a_spare_takes_the_lost_rank_in_the_same_view():
         joined = spare.wait("joined", rank=0)
         workers[1].wait("view", ranks=[0, 1], epoch=2, ids=[joined["worker_id"], identity(workers[1])])
         assert service.spare_pid_for(0) == (spare.pid, joined["worker_id"])
+        workers[1].kill(signal.SIGSTOP)
+        assert "state T" in spare.wait("view", ranks=[0])["reason"]
+        assert workers[1].exit_code() == -signal.SIGKILL
         assert service.spare_pid_for(0) is None
 
 
@@ -93,17 +96,6 @@ def test_the_launcher_may_ask_for_a_spare():
         workers[0].exit_code()
         service.forget(identity(workers[0]))
         assert service.spare_pid_for(0) == (spare.pid, identity(spare))
-
-
-def test_spares_are_dismissed_at_the_end():
-    with Cluster() as cluster:
-        service, workers = form(cluster, 1)
-        spare = cluster.spare(service)
-        cluster.sink.wait("spare")
-        workers[0].tell("finish")
-        spare.wait("dismissed")
-        assert spare.exit_code() == 0
-        wait_finished(service)
 
 
 def test_a_worker_that_has_finished_is_not_lost_because_it_no_longer_listens():
@@ -119,14 +111,6 @@ def test_a_worker_that_has_finished_is_not_lost_because_it_no_longer_listens():
         spare.wait("dismissed")
         wait_finished(service)
         assert not cluster.sink.of("death")
-
-
-def test_a_stopped_worker_is_evicted_and_killed():
-    with Cluster() as cluster:
-        _, workers = form(cluster, 2)
-        workers[1].kill(signal.SIGSTOP)
-        assert "state T" in workers[0].wait("view", ranks=[0])["reason"]
-        assert workers[1].exit_code() == -signal.SIGKILL
 
 
 def test_a_stopped_worker_that_nobody_could_kill_is_fenced_when_it_wakes(monkeypatch):
@@ -218,7 +202,7 @@ def test_too_few_workers_pause_and_end_the_job():
             wait_finished(service)
 
 
-def test_a_worker_with_another_configuration_is_refused():
+def test_a_worker_with_another_configuration_or_a_used_id_is_refused():
     with Cluster() as cluster:
         service, workers = form(cluster, 2)
         workers[1].kill()
@@ -228,15 +212,10 @@ def test_a_worker_with_another_configuration_is_refused():
         assert other.exit_code() == 65
         old = cluster.worker(service, 1, TEST_TORCH="2.6.0")
         assert "torch 2.6.0" in old.wait("refused")["reason"]
-        cluster.worker(service, 1).wait("joined", rank=1)
-
-
-def test_a_worker_id_cannot_be_used_twice():
-    with Cluster() as cluster:
-        service, workers = form(cluster, 1)
         twin = cluster.worker(service, 0, ELASWAVE_WORKER_ID=identity(workers[0]))
         assert "already" in twin.wait("refused")["reason"]
         assert twin.exit_code() == 65
+        cluster.worker(service, 1).wait("joined", rank=1)
 
 
 def test_stopping_the_service_fences_workers_and_leaves_nothing_behind():
