@@ -10,7 +10,6 @@ from types import TracebackType
 from typing import IO, Any, Self
 
 import torch
-from torch import nn
 
 from elaswave.base import omissions
 from elaswave.communicator.reports import Summary, exchange, gather_json
@@ -26,7 +25,7 @@ from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import Attempt
 from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_source, owes_main_work, why_restart
-from elaswave.engines.pipeline_script.variables import CHANGED_TWICE, NEW_OBJECT, Place, Variables
+from elaswave.engines.pipeline_script.variables import Place, Variables
 from elaswave.errors import LaunchError, PeerLost
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import MainWork
@@ -34,7 +33,7 @@ from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.event_reading import as_number
 from elaswave.run.events import Kind, as_fields
-from elaswave.script.variables.losses import ALL, LACKED, Loss, Suspects, refuse
+from elaswave.script.variables.losses import ALL, LACKED, Loss, refuse
 from elaswave.script.variables.main_values import for_checkpoint
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import states
@@ -106,7 +105,6 @@ class ScriptBody(ScriptEnd):
         self._attempt: ScriptAttempt | None = None  # that whose body is running
         self._due_save: Callable[[], None] | None = None
         self._earlier_of_main = dict[str, Any]()  # the main worker's values before the body that has left the loop
-        self._losses: tuple[list[str], list[str]] = [], []  # see `Variables.losses_in`
         self._logged = Logged()  # since the last meeting
         self._has_collected_ahead = False
         self._may_change_members = False
@@ -116,9 +114,7 @@ class ScriptBody(ScriptEnd):
 
     def begin(self) -> None:
         layers = chain.from_iterable(self._engine.stage.layers.script_modules.originals.values())
-        models = [thing for thing in (*self._given, *layers) if isinstance(thing, nn.Module)]
-        parts = [part for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())]
-        self._variables = Variables(self._member, {*map(id, (*self._given, *parts))})
+        self._variables = Variables(self._member, [*self._given, *layers])
 
     def _note(self, **progress: Any) -> None:
         self._progress = self._progress._replace(**progress)
@@ -186,20 +182,11 @@ class ScriptBody(ScriptEnd):
         if attempt.step == step and not attempt.is_cut:
             self._note(done=step, done_as_main=step if self._is_main else NEW)
             self._may_change_members = not (attempt.is_repeated or has_left)
-            self._variables.take((step, Place.END))
-            self._find_losses(step)
+            self._variables.end_body(step)
         elif has_left and not attempt.is_cut:
             self._variables.take((step, Place.EXIT))
         if attempt.lacks_answer:
             ending.note_left_out(STORED_ANSWER.format(step=step))
-
-    def _find_losses(self, step: int) -> None:
-        """Note on the last worker what a failure or a resume would lose, so that all refuse it when they meet."""
-        member = self._member
-        may_need_them = member.size > 1 or member.checkpoints.are_on
-        if may_need_them and member.index == member.size - 1:
-            with omissions.tolerated("the script's variables are not searched for what a new worker would lack"):
-                self._losses = self._variables.losses_in(step)
 
     # -- between two bodies ------------------------------------------------------------------------------------
 
@@ -226,26 +213,19 @@ class ScriptBody(ScriptEnd):
         of_main = self._variables.of_main
         if self._progress.left_in == member.step:
             self._earlier_of_main = _main_values_for(of_main.state(), self._progress)
-        large_values = self._variables.large_values
-        gather = partial(gather_json, member.world())
-        changed_values = of_main.report()
-        own_suspects = large_values.report(Suspects(of_main.too_large)) if member.size > 1 else None
-        rows, summaries = exchange(
-            member.world(), [changed_values, own_suspects, self._losses], logged=Summary(self._logged, _first_logged)
+        reports, summaries = exchange(
+            member.world(), self._variables.report(), logged=Summary(self._logged, _first_logged)
         )
-        reports, suspects, losses = zip(*rows, strict=True)
         self._logged = []
         for step, values in summaries["logged"]:
             member.recorder.track(Kind.METRICS, step=step, **as_fields(values))
-        of_main.learn(reports[member.world().members.index(main_id(member))])
+        self._variables.learn(reports, member.world().members.index(main_id(member)))
         self._note(met=member.step)
         self._has_collected_ahead = False
         if self._due_save is not None:
             self._due_save()
             self._due_save = None
-        large_values.review(suspects, gather)
-        for loss, paths in zip((NEW_OBJECT, CHANGED_TWICE), losses[-1], strict=True):
-            refuse(loss, paths, member.config.elasticity.may_lose)
+        self._variables.review(reports)
 
     # -- after a recovery --------------------------------------------------------------------------------------
 

@@ -1,21 +1,25 @@
 """Snapshots of a script's variables: a worker goes back to them, and new workers and checkpoints get them."""
 
 import random
-from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from enum import IntEnum
+from functools import partial
 from types import GeneratorType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
+from torch import nn
 
+from elaswave.base import omissions
 from elaswave.base.heap import live_instances
 from elaswave.communicator.group import Group
+from elaswave.communicator.reports import gather_json
 from elaswave.core.member import Member
 from elaswave.script.variables import counters, stack
 from elaswave.script.variables.changes import Changes, holders_of
-from elaswave.script.variables.losses import LargeValues, Loss
+from elaswave.script.variables.losses import LargeValues, Loss, Suspects, refuse
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.objects import is_of_product, readable, roots_of_script, with_script_modules
 from elaswave.script.variables.undo import ABSENT, Undo
@@ -56,10 +60,13 @@ class Variables:
         large_values: refuses those of them that are too large for the next main worker.
     """
 
-    def __init__(self, member: Member, left_out: Collection[int]) -> None:
-        """Take the baseline, when the loop begins; `left_out` has the ids of the objects that belong to the job."""
+    def __init__(self, member: Member, given: Sequence[object]) -> None:
+        """Take the baseline, when the loop begins; `given` are the objects that belong to the job."""
         self._member = member
-        self._left_out = left_out
+        models = [thing for thing in given if isinstance(thing, nn.Module)]
+        parts = [part for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())]
+        self._left_out = left_out = {*map(id, (*given, *parts))}
+        self._losses: tuple[list[str], list[str]] = [], []  # see `losses_in`
         script_roots = roots_of_script()
         generators = SimpleNamespace(torch=torch.default_generator, python=random.random.__self__)
         generators.numpy = np.random.random.__self__
@@ -105,6 +112,33 @@ class Variables:
         self._snapshots = {earlier: undo for earlier, undo in self._snapshots.items() if earlier >= oldest}
         self._snapshots[point] = self._snapshot()
         self._snapshots[point].note_iterators()
+
+    def end_body(self, step: int) -> None:
+        """Take the snapshot after a step's body; the last worker notes what a failure or a resume would lose."""
+        member = self._member
+        self.take((step, Place.END))
+        may_need_them = member.size > 1 or member.checkpoints.are_on
+        if may_need_them and member.index == member.size - 1:
+            with omissions.tolerated("the script's variables are not searched for what a new worker would lack"):
+                self._losses = self.losses_in(step)
+
+    def report(self) -> Any:
+        """Return what this worker tells the others when they meet after a body, as plain values."""
+        changed_values = self.of_main.report()
+        suspects = self.large_values.report(Suspects(self.of_main.too_large)) if self._member.size > 1 else None
+        return [changed_values, suspects, self._losses]
+
+    def learn(self, reports: Sequence[Any], main: int) -> None:
+        """Take the `report` of each worker; `main` is the index of the main one."""
+        self.of_main.learn(reports[main][0])
+
+    def review(self, reports: Sequence[Any]) -> None:
+        """Refuse what a failure would lose, given each worker's `report`. Collective."""
+        member = self._member
+        _, suspects, losses = zip(*reports, strict=True)
+        self.large_values.review(suspects, partial(gather_json, member.world()))
+        for loss, paths in zip((NEW_OBJECT, CHANGED_TWICE), losses[-1], strict=True):
+            refuse(loss, paths, member.config.elasticity.may_lose)
 
     def go_back(self, point: Point) -> None:
         """Set the variables to those of a snapshot."""
