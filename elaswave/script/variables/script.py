@@ -16,7 +16,7 @@ from elaswave.script.kept import KeptObjects, KeptValues
 from elaswave.script.variables import objects
 from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.iterators import position_of
-from elaswave.script.variables.losses import LargeValues, Suspects
+from elaswave.script.variables.losses import Losses
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.objects import (
     CONTAINERS,
@@ -32,8 +32,6 @@ from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_s
 from elaswave.script.variables.values import Values
 from elaswave.state import states
 from elaswave.state.checkpoint import migrate
-
-NOT_PUT_BACK = "the repeated step changes {paths} a second time, which can't be put back; see docs/replacements.md"
 
 
 class Script:
@@ -67,10 +65,7 @@ class Script:
         self.held_by_framework = dict[str, Any]()
         self.main_values = MainValues(self.roots, self.kept_ids, changes.lost.update)
         self.may_lose = settings.may_lose
-        self.large_values = LargeValues(
-            lambda: changes.read(self.roots(), self.kept_ids()), self.may_lose, changes.lost
-        )
-        self._irreversible = list[str]()  # paths that the last repeatable step has changed, too large to be set back
+        self.losses = Losses(changes.lost, self.may_lose)
         self.is_batchwise = False
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
@@ -152,13 +147,6 @@ class Script:
         if not self._is_off:
             self.main_values.note_question(is_main=is_main)
         return is_main
-
-    def suspects(self, of_rank: Collection[str]) -> Suspects | None:
-        """Return the values that are too large to copy, and that `large_values` has not reviewed yet.
-
-        `of_rank` has the paths of such values of this worker's rank, if it is one of a framework's script.
-        """
-        return self.large_values.report(Suspects(self.main_values.too_large, sorted(of_rank), self._irreversible))
 
     # -- code that runs twice ------------------------------------------------------------------------------------
 
@@ -303,17 +291,13 @@ class Script:
     def end_step(self, *, is_offered_again: bool) -> None:
         """Drop the snapshot of the script's variables after a step; first restore it if the step will be repeated.
 
-        Warns of changes that can't be undone.
+        What can't be undone would change twice, and so is lost.
         """
         undo = self.undo_of_step
         self.undo_of_step = None
-        if undo is not None and self._kept.takes_sharded:
-            self._irreversible = undo.too_large()
         if is_offered_again and undo is not None:
             self._restore_snapshot(undo)
-            if paths := [*undo.too_large(), *undo.changed_library_objects()]:
-                worker_log.warning(NOT_PUT_BACK.format(paths=format_paths(paths)))
-                self.changes.lost.update(paths)
+            self.changes.lost.update(undo.too_large(), undo.changed_library_objects())
 
     def find_iterators(self) -> None:
         """Collect the script's iterators from the snapshot of the present step, for `can_repeat_steps`."""

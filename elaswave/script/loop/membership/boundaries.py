@@ -38,7 +38,7 @@ class BoundaryReport(NamedTuple):
     awaits_main: Any
     lacks_values: Any
     main_values: Any
-    large_values: Any
+    lost: Any
     ranks: Any
 
 
@@ -236,7 +236,6 @@ class Boundaries:
         # In a repeated step, the variables are put forward after that step.
         has_own_values = self._status.is_between_steps and not loop.status.is_recomputing
         changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
-        has_peers = len(workers.ids) > 1
         awaits_main = main_tasks.awaits_successor(loop)
         needs_ranks = awaits_main or loop.ranks.sharded.size
         is_hurried = loop.engine.is_repeating_step and not needs_ranks
@@ -249,7 +248,7 @@ class Boundaries:
             lacks_values=self.admission.lacks_values,
             ranks=loop.ranks.report_at_boundary(has_own_values=has_own_values),
             main_values=loop.status.main_id == workers.own_id and changed_values,
-            large_values=self._large_values() if has_peers and has_own_values else None,
+            lost=loop.script.losses.report(),
         )
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
         of_all = BoundaryReport._make(zip(*reports, strict=True))
@@ -260,7 +259,7 @@ class Boundaries:
         if any(of_all.lacks_values):
             self.admission.pass_values(of_all.lacks_values)
             self.admission.lacks_values = False
-        loop.script.large_values.review(of_all.large_values, partial(workers.gather, "compares large variables"))
+        loop.script.losses.review(of_all.lost)
         if has_own_values:
             loop.ranks.review(of_all.ranks)
         loop.checks.rechecks.is_hurried = any(of_all.is_hurried)
@@ -278,10 +277,6 @@ class Boundaries:
             loop.ranks.before_inspection()
             loop.replayed.inspector.inspect()
         return are_all_ready
-
-    def _large_values(self) -> Any:
-        ranks = self._loop.ranks
-        return self._loop.script.suspects(ranks.large_paths if ranks.are_several else ())
 
     @property
     def _has_new_members(self) -> bool:
