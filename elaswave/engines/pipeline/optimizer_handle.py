@@ -74,6 +74,7 @@ class OptimizerHandle:
         self._engine = engine
         self.model = model
         self.schedules = list[ScheduledOptions]()
+        self.options_digest = 0  # of what the script has set for the open step; the vote compares it
         given = _given_optimizers(make, schedule)
         model.stand_ins.given_optimizers = [optimizer for optimizer, _ in given]
         table = model.stage.layers.parameter_table

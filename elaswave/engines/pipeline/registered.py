@@ -41,6 +41,7 @@ class RegisteredOptimizer(Protocol):
     rule: UpdateRule
     schedules: list[ScheduledOptions]
     measures: Callable[[int], bool] | None
+    options_digest: int
 
     @property
     def model(self) -> RegisteredModel: ...
