@@ -97,6 +97,7 @@ class Mesh:
         self._scratch = np.empty(0, np.uint8)
         self.watcher: WaitWatcher | None = None
         self.on_wait: Callable[[], None] = lambda: None
+        self._on_poll: Callable[[], bool] = lambda: False
         self.is_interrupted_since: Callable[[int], bool] = lambda _: False
         self._link_event_count = 0
         self._has_own_core = False  # the host has a core for each worker, so busy polling delays nobody
@@ -126,6 +127,10 @@ class Mesh:
     def call_while_waiting(self, on_wait: Callable[[], None]) -> None:
         """Have a function called in each round of a wait for other workers."""
         self.on_wait = on_wait
+
+    def call_while_polling(self, on_poll: Callable[[], bool]) -> None:
+        """Have a function called in each poll and each round of any wait; it returns True if it may have waited."""
+        self._on_poll = on_poll
 
     def attach(self, fd: int, on_readable: Callable[[], None]) -> None:
         """Watch another descriptor in every wait, such as the control channel; `on_readable` may call `interrupt`.
@@ -363,6 +368,8 @@ class Mesh:
 
     def _progress(self, timeout_s: float, busy_until_s: float = 0.0) -> None:
         """Wait up to `timeout_s` for events and handle them; also dial wanted peers, and push pending sends."""
+        if self._on_poll():  # what the caller waits for may have come meanwhile
+            timeout_s = busy_until_s = 0.0
         if self._next_dial_at:
             self._dial_wanted()
             timeout_s = min(timeout_s, REDIAL_S)

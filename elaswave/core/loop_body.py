@@ -1,7 +1,10 @@
 """The interface between the core and whatever looks after a script's own code in and after a loop over attempts."""
 
-from collections.abc import Callable, Mapping
-from typing import IO, Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import IO, TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
 
 
 class LoopBody:
@@ -33,9 +36,15 @@ class LoopBody:
     def note_logged(self, step: int, values: Mapping[str, Any]) -> None:
         """Note what the script has logged, which the trackers of other workers need."""
 
-    def needs_collecting(self) -> bool:
-        """Note that the script asks for all weights; false if all workers have gathered them in a recovery."""
-        return True
+    def gather(self, kinds: Sequence[str], index: int | None = None) -> dict[str, list[torch.Tensor]]:
+        """Return some kinds of a pipeline's sharded state after the last step, on this worker, which may ask alone.
+
+        Each kind has a whole tensor for each parameter of the model's table, or only for the one with this `index`.
+        """
+        raise NotImplementedError
+
+    def await_readers(self) -> None:
+        """Wait until no worker can still be in `gather`, before the members or their plan change. Collective."""
 
     def answer_is_main(self, is_done: Callable[[], bool] | None = None) -> bool | None:
         """Return whether the script is told that this is the main worker; None leaves it to the job.

@@ -30,7 +30,7 @@ from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.stepper import runs_in_shard
 
 SLOTS_PER_MICRO_BATCH = 5
-DAMAGE_SLOTS = 3  # for units of weights, snapshots, and values that are not finite
+DAMAGE_SLOTS = 5  # for units of weights, snapshots, values that are not finite, and the two digests of scripts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +51,8 @@ class Vote:
         expert_loads: tokens per expert, of all routers with a bias that is updated.
         auxiliary_losses: the part of `loss` that each auxiliary loss has.
         without_gradient: the indices of the parameters that no member has a gradient for.
+        options, writes: the sums of the members' digests of the optimizer's options, and of what their scripts have
+            written into weights.
     """
 
     losses: tuple[float, ...]
@@ -66,6 +68,8 @@ class Vote:
     expert_loads: tuple[int, ...] = ()
     auxiliary_losses: tuple[float, ...] = ()
     without_gradient: tuple[int, ...] = ()
+    options: int = 0
+    writes: int = 0
 
     @property
     def loss(self) -> float:
@@ -132,6 +136,8 @@ class Ballot:
     renormalized_rows: Sequence[int] | np.ndarray = ()
     expert_loads: Sequence[int] | np.ndarray = ()
     with_gradient: Collection[int] = ()
+    options: int = 0
+    writes: int = 0
 
 
 class VoteSize(NamedTuple):
@@ -197,7 +203,8 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     edges = np.bincount(starts, minlength=size.num_layers + 1) - np.bincount(stops, minlength=size.num_layers + 1)
     sections.micro_batches_by_layer[:] = np.cumsum(edges)[: size.num_layers]
     sections.limbs[:] = ballot.limbs
-    sections.damages[:] = ballot.damaged_weights, ballot.damaged_snapshots, ballot.not_finite
+    damages = ballot.damaged_weights, ballot.damaged_snapshots, ballot.not_finite
+    sections.damages[:] = *damages, ballot.options, ballot.writes
     sections.fit[:] = ballot.fit
     sections.renormalized_rows[:] = ballot.renormalized_rows
     sections.expert_loads[:] = ballot.expert_loads
@@ -212,7 +219,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
     sections = _Sections(size, total.numpy())
     _check_counted_once(sections, size)
     weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
-    damaged_weights, damaged_snapshots, not_finite = sections.damages.tolist()
+    damaged_weights, damaged_snapshots, not_finite, options, writes = sections.damages.tolist()
     members_with_gradient = sections.with_gradient.view(np.uint16)[: size.num_parameters]
     targets = int(sections.targets.sum())
     auxiliary_sums = (
@@ -232,6 +239,8 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
         expert_loads=tuple(sections.expert_loads.tolist()),
         auxiliary_losses=tuple((auxiliary_sums / max(1, targets)).tolist()),
         without_gradient=tuple(np.flatnonzero(members_with_gradient == 0).tolist()),
+        options=options,
+        writes=writes,
     )
 
 

@@ -2,9 +2,8 @@
 
 import atexit
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import chain
 from types import TracebackType
 from typing import IO, Any, Self
@@ -25,8 +24,9 @@ from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import Attempt
 from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_source, owes_main_work, why_restart
+from elaswave.engines.pipeline_script.requests import Requests
 from elaswave.engines.pipeline_script.variables import Place, Variables
-from elaswave.errors import LaunchError, PeerLost
+from elaswave.errors import ConfigError, LaunchError, PeerLost
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import MainWork
 from elaswave.launch.worker import successor
@@ -47,6 +47,10 @@ LOST = Loss("all workers that had the script's own variables ({}) have failed", 
 STORED_ANSWER = (
     "the new main worker has repeated step {step}, and may have left its work out: ask for job.is_main again after "
     "the optimizer's step()"
+)
+OTHERS_GONE = (
+    "other workers have parts of that state, and have left the job or failed; read it in the loop's last step, or "
+    "after the loop inside the job's `with` block, or take it from a checkpoint"
 )
 
 
@@ -73,10 +77,30 @@ def _first_logged(by_member: list[Logged]) -> Logged:
 
 
 class ScriptEnd(LoopBody):
-    """Makes the job fail if its main worker dies after the job has ended, and before the script has."""
+    """Lets a script read the sharded state. The job fails if its main worker dies between its end and the script's."""
+
+    _requests: Requests
 
     def __init__(self, member: Member) -> None:
+        assert isinstance(member.engine, PipelineEngine)
         self._member = member
+        self._engine = member.engine
+        self._is_job_open = False  # after the training
+
+    def begin(self) -> None:
+        self._requests = Requests(self._engine)
+
+    def gather(self, kinds: Sequence[str], index: int | None = None) -> dict[str, list[torch.Tensor]]:
+        member = self._member
+        if not member.has_finished:
+            return self._requests.gather(kinds, index)
+        if self._is_job_open or member.size == 1:
+            with suppress(PeerLost):
+                return self._requests.gather(kinds, index)
+        raise ConfigError("optimizer", "state", OTHERS_GONE)
+
+    def await_readers(self) -> None:
+        self._member.world().barrier()
 
     def _tell_launcher(self, work: MainWork) -> None:
         """Tell the launcher what this worker's death would leave undone from now on, if it is the main one."""
@@ -97,7 +121,6 @@ class ScriptBody(ScriptEnd):
     def __init__(self, engine: PipelineEngine, given: Iterable[object]) -> None:
         """`given` are the script's objects that belong to the job, such as its model and its data."""
         super().__init__(engine.member)
-        self._engine = engine
         self._given = [*given]
         self._progress = Progress()
         self._recovery: Recovery | None = None  # the last one after which the workers have compared their progress
@@ -106,13 +129,12 @@ class ScriptBody(ScriptEnd):
         self._due_save: Callable[[], None] | None = None
         self._earlier_of_main = dict[str, Any]()  # the main worker's values before the body that has left the loop
         self._logged = Logged()  # since the last meeting
-        self._has_collected_ahead = False
         self._may_change_members = False
         self._has_ended = False  # the training
-        self._is_job_open = False  # after the training
         self._left_out = ""  # why some code of the main worker has not run
 
     def begin(self) -> None:
+        super().begin()
         layers = chain.from_iterable(self._engine.stage.layers.script_modules.originals.values())
         self._variables = Variables(self._member, [*self._given, *layers])
 
@@ -147,9 +169,19 @@ class ScriptBody(ScriptEnd):
     def note_logged(self, step: int, values: Mapping[str, Any]) -> None:
         self._logged.append((step, {name: value for name, value in values.items() if as_number(value) is not None}))
 
-    def needs_collecting(self) -> bool:
-        self._note(collects=True)
-        return not self._has_collected_ahead
+    def gather(self, kinds: Sequence[str], index: int | None = None) -> dict[str, list[torch.Tensor]]:
+        """Gather state; outside of `with attempt:`, recover from a failure in here, and repeat the body later."""
+        while True:
+            try:
+                return super().gather(kinds, index)
+            except PeerLost:
+                if (attempt := self._attempt) is None or attempt.is_open:
+                    raise
+            attempt.is_cut = True
+            recover(self._member)
+
+    def await_readers(self) -> None:
+        """Do nothing, as all have met after their bodies."""
 
     def answer_is_main(self, is_done: Callable[[], bool] | None = None) -> bool | None:
         """Return whether the script is told that this is the main worker.
@@ -221,7 +253,6 @@ class ScriptBody(ScriptEnd):
             member.recorder.track(Kind.METRICS, step=step, **as_fields(values))
         self._variables.learn(reports, member.world().members.index(main_id(member)))
         self._note(met=member.step)
-        self._has_collected_ahead = False
         if self._due_save is not None:
             self._due_save()
             self._due_save = None
@@ -233,7 +264,7 @@ class ScriptBody(ScriptEnd):
         """Agree on who repeats the last step's body; return False if members may have changed again. Collective."""
         member = self._member
         step = member.step
-        successor.setup.is_running = self._may_change_members = self._has_collected_ahead = False
+        successor.setup.is_running = self._may_change_members = False
         self._due_save = None  # new workers don't know of it; the next step is saved in its place
         workers = self._share_progress()
         if member.main_role.is_lacking:
@@ -248,9 +279,6 @@ class ScriptBody(ScriptEnd):
         if not self._left_out and (why := why_restart(workers, main, met, step)):
             try_restart(member, why)
             self._left_out = f"{why}. The job could not restart from its last step, so that work is left out"
-        if met < step and any(worker.collects for worker in workers):
-            self._engine.model_handle.collect()  # now, as those that have finished the body won't call it again
-            self._has_collected_ahead = True
         self._prepare_next_body(must_repeat=self._is_main and owes_main_work(main, met, step))
         self._recovery = member.last_recovery
         show_progress(member)  # the script's code follows, which may take long
@@ -298,7 +326,7 @@ class ScriptBody(ScriptEnd):
         if world.rank in newcomers:
             variables.of_main.load(_main_values_for(of_main, progress))
             self._earlier_of_main = earlier_of_main
-            self._note(done=progress.done, collects=progress.collects)
+            self._note(done=progress.done)
             is_past_loop = not (self._is_main and progress.met < member.step)
             self._note(left_in=progress.left_in * is_past_loop)
             for root, name, step in attempts:  # the code after the loop may read the last attempt
@@ -407,8 +435,14 @@ class ScriptBody(ScriptEnd):
             view = member.client.newest_view
             return view.finished or view.member(main_id(member)) is None or is_done()
 
+        def pause() -> None:
+            poll_views(member)
+            with suppress(PeerLost):
+                member.communicator.poll()
+                self._requests.finish_answers()
+
         while self._is_job_open and not self._is_main:
-            if not wait_alone(member, is_over, partial(poll_views, member), limit_s):
+            if not wait_alone(member, is_over, pause, limit_s):
                 self._note(has_passed_main=True)
                 return
             if member.client.newest_view.finished or is_done():
@@ -448,7 +482,8 @@ class ScriptAttempt(Attempt):
 
     Attributes:
         is_repeated: the step is committed, and only the script's code runs again.
-        is_cut: a failure has ended the block.
+        is_open: the script is in the block.
+        is_cut: a failure has ended the block, or has come outside of it.
         lacks_answer: a new main worker was told that it is none, and has not been asked since.
     """
 
@@ -456,15 +491,18 @@ class ScriptAttempt(Attempt):
         super().__init__(engine)
         self.step -= is_repeated
         self.is_repeated = is_repeated
-        self.is_cut = False
+        self.is_open = self.is_cut = False
         self.lacks_answer = False
 
     def __enter__(self) -> Self:
+        self.is_open = True
         return self if self.is_repeated else super().__enter__()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         self._engine.member.finish_line.leave_step()
-        self.is_cut = error is not None and super().__exit__(kind, error, trace)
-        return self.is_cut
+        self.is_open = False
+        has_recovered = error is not None and super().__exit__(kind, error, trace)
+        self.is_cut |= has_recovered
+        return has_recovered

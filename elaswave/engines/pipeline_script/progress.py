@@ -16,7 +16,6 @@ class Progress(NamedTuple):
         left_in: the step in whose body the script has left its loop; 0 if it hasn't.
         has_left_cut: it has left from a body whose block a failure had cut short.
         has_passed_main: after the loop, it has gone past code of the main worker, as another worker.
-        collects: the script calls `collect`.
         was_main: this was the main worker before the recovery, so its variables have that one's own values.
     """
 
@@ -26,7 +25,6 @@ class Progress(NamedTuple):
     left_in: int = 0
     has_left_cut: bool = False
     has_passed_main: bool = False
-    collects: bool = False
     was_main: bool = False
 
     def limited_to(self, step: int) -> Progress:
