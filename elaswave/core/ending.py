@@ -30,7 +30,7 @@ from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, i
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command
 from elaswave.launch.worker import exit_report
-from elaswave.launch.worker.status import this_worker
+from elaswave.launch.worker.status import failures_at_exit, this_worker
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
 from elaswave.run.run_folder import current_run_folder
@@ -46,7 +46,6 @@ LOOP_EXIT = Patch(
 _DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
 
 LEFT_OUT_FILE = "left_out"  # in the run folder: see `note_left_out`
-failures_at_exit: dict[int, str] = {}  # why a finished training has failed; by pid, as children inherit it
 
 
 # -- some members leave ----------------------------------------------------------------------------------------
@@ -284,14 +283,14 @@ def note_finished(member: Member, *, is_early: bool) -> None:
 
 
 def note_left_out(text: str) -> None:
-    """Warn that a failure has cost work of the script that nobody repeats, and let the job end with status 1.
+    """Warn that a result of the script is lost or may be wrong, and let the job end with status 1.
 
     The training goes on. A file tells the workers that finish it, as this one may be gone by then.
     """
     warn_once(worker_log, text)
-    if this_worker.has_finished:
+    if this_worker.has_finished or (folder := current_run_folder()) is None:
         failures_at_exit[os.getpid()] = text
-    elif (folder := current_run_folder()) is not None:
+    else:
         with suppress(OSError):
             write_file(folder / LEFT_OUT_FILE, text)
 

@@ -202,7 +202,7 @@ def test_a_fault_from_the_first_step_on_is_healed_by_a_new_start(settings, job: 
 
 @slow
 def test_a_script_that_begins_otherwise_the_second_time_proves_nothing(job: TrainJob):
-    shown = train(job, [wrong(0, 1)], HABIT="unseeded")
+    shown = train(job, [wrong(0, 1)], HABIT="unseeded", status=1)
     assert "has begun with other weights" in shown
     assert build_report(job.history()).failures == ("possibly corrupted from step 1",)
 
@@ -242,7 +242,7 @@ def test_a_fault_that_comes_and_goes_is_pardoned_at_first(job: TrainJob):
 @pytest.mark.parametrize(("phase", "nth"), [("forward", 7), ("reduce", 2), ("forward", 5)])
 def test_another_worker_is_killed_during_the_inquiry(phase, nth, more, job: TrainJob):
     kill = {"ranks": [3], "step": 17, "phase": phase, "nth": nth}
-    train(job, [wrong(1, 17), kill], EACH_STEP, workers=4, **more)
+    train(job, [wrong(1, 17), kill], EACH_STEP, workers=4, status=1, **more)
     assert len(job.history().faults) == 2
     assert findings(job) == [("processor", "gradients", 1)]
     assert bits(job.output(job.agents[0])) == expected_bits()  # but without a checkpoint nobody can know that
@@ -375,7 +375,7 @@ def test_a_job_of_layers_names_the_worker_and_goes_back(
 @slow
 def test_layers_that_cannot_go_back_go_on_with_the_state_of_the_holders(job: TrainJob):
     settings = "--snapshot.scrub_steps=1", "--elasticity.recheck=0.001"
-    train_layers(job, 3, *settings, fault='step = 20\noperations = "optimizer"')
+    train_layers(job, 3, *settings, fault='step = 20\noperations = "optimizer"', status=1)
     assert findings(job) == [("processor", "weights", 1)]
     assert build_report(job.history()).failures == ("possibly corrupted from step 1",)
     assert len([commit for commit in job.history().commits if commit.step == 24]) == 2

@@ -90,12 +90,10 @@ def test_a_script_that_catches_a_refusal_falls_back_and_is_told_why(step, chosen
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("handler", "fails", "told"), [("raise SystemExit(1)", True, "step 3 is saved"), ("pass", False, "has caught")]
-)
-def test_a_refusal_that_is_caught_later_is_named(handler, fails, told, job: ToyJob):
+@pytest.mark.parametrize(("handler", "told"), [("raise SystemExit(1)", "step 3 is saved"), ("pass", "has caught")])
+def test_a_refusal_that_is_caught_later_is_named_and_fails_the_job(handler, told, job: ToyJob):
     status, shown = run(job, "step == 4", catching_refusal(handler))
-    assert bool(status) == fails, shown
+    assert status, shown
     assert told in shown, shown
     assert "gather" in shown, shown
     assert AGAIN not in shown, shown

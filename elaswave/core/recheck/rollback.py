@@ -24,6 +24,7 @@ from elaswave.run.telling import tell
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, read_manifest
+lazy from elaswave.core.ending import note_left_out
 
 UNKNOWN = 0
 START = "start"  # in place of the path of a checkpoint
@@ -153,6 +154,8 @@ class CorruptionRollback:
             first_wrong=first_wrong,
             doubtful_from=doubtful_from,
         )
+        if doubtful_from is not None:
+            note_left_out(f"the weights may be corrupted from step {doubtful_from} on")
 
     # -- the workers that end ----------------------------------------------------------------------------------
 

@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_leaves, tree_map
 
+from elaswave.core.ending import note_left_out
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel
 from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework
@@ -132,11 +134,44 @@ class Collectives:
             self._role.tell(HAS_ALL.format(call=call))
             return [value]
         if self.follows_imitation and source is None and len(values) > 1:
-            # With fewer workers, `_review` has refused the call, unless the user allows stand-ins.
-            if is_of_script and len(values) == self._world.size and exchange.are_equal(values.values()):
-                raise NotElastic("a collective", call, *REPEATS)
-            self._role.tell(MAY_REPEAT.format(call=call))
-        return self._for_all_ranks(call, values or {rank: value})
+            self._check_repetition(call, [*values.values()], is_of_script=is_of_script)
+        self._check_missing(call, values, is_of_script=is_of_script)
+        return _for_all_ranks(values or {rank: value}, self._world.size)
+
+    def _check_repetition(self, call: str, values: Sequence[Any], *, is_of_script: bool) -> None:
+        """Check a collective that follows an evaluation of which every worker has seen all batches.
+
+        What the script has counted there is the same on all workers. So values that differ throughout are their own.
+        """
+        # With fewer workers, `_review` has refused the call, unless the user allows stand-ins.
+        if not (is_of_script and _share_a_number(values)) or self._is_catching_up:
+            return
+        if len(values) == self._world.size and exchange.are_equal(values):
+            raise NotElastic("a collective", call, *REPEATS)
+        self.note_inexact(MAY_REPEAT.format(call=call))
+
+    def _check_missing(self, call: str, values: exchange.Values, *, is_of_script: bool) -> None:
+        """Note a collective in which other ranks' values stand in. Without any values, its result doesn't count."""
+        missing = [str(rank) for rank in range(self._world.size) if rank not in values]
+        if not (values and missing) or self._is_catching_up:
+            return
+        # The adapters give a framework's own sums the same value on every worker.
+        if is_of_script or not exchange.are_equal(values.values()):
+            self.note_inexact(FILLED.format(call=call, ranks=f"rank {', '.join(missing)}"))
+
+    def note_inexact(self, text: str) -> None:
+        """Let the job end with status 1 for an inexact result, unless the user has accepted such results."""
+        if self._accepts_inexact:
+            self._role.tell(text)
+        else:
+            note_left_out(text)
+
+    @property
+    def _accepts_inexact(self) -> bool:
+        loop = self._world.loop
+        if loop is None and self._world.interim_membership is not None:
+            loop = main_tasks.last_loop()
+        return (elasticity_of({}, os.environ) if loop is None else loop.member.config.elasticity).rank_stand_ins
 
     def _meet_in_early_loop(self) -> None:
         """Run a barrier in place of a collective in an unsharded evaluation before the first training.
@@ -188,9 +223,8 @@ class Collectives:
         if loop is None and self._world.interim_membership is not None:
             loop = main_tasks.last_loop()
             ranks = last_ranks()
-        settings = elasticity_of({}, os.environ) if loop is None else loop.member.config.elasticity
         is_of_share = self.is_in_share and (is_complete or not self.has_divided_loop)
-        if settings.rank_stand_ins or is_of_share or self._is_catching_up:
+        if self._accepts_inexact or is_of_share or self._is_catching_up:
             return
         # The adapters give a framework's own sums the same value on every worker.
         caller = calling_frame()
@@ -226,15 +260,23 @@ class Collectives:
             return self.after.exchange(membership, call, rank, value, source)
         return self.before.exchange(call, value, self._role.job, source=source)
 
-    def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
-        """Return a value for every rank; a missing rank gets a copy of a surviving rank's, with a warning."""
-        ranks = range(self._world.size)
-        present_values = [values[rank] for rank in sorted(values)]
-        missing = [str(rank) for rank in ranks if rank not in values]
-        are_alike = missing and len(present_values) > 1 and exchange.are_equal(present_values)
-        if missing and not (are_alike or self._is_catching_up):
-            self._role.tell(FILLED.format(call=call, ranks=f"rank {', '.join(missing)}"))
-        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present_values, rank)) for rank in ranks]
+
+def _for_all_ranks(values: exchange.Values, size: int) -> list[Any]:
+    """Return a value for every rank; a missing rank gets a copy of a surviving rank's."""
+    present = [values[rank] for rank in sorted(values)]
+    return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in range(size)]
+
+
+def _share_a_number(values: Sequence[Any]) -> bool:
+    """Return whether the values are equal, or some entry or element is the same in all of them, and not zero."""
+    return exchange.are_equal(values) or any(map(_is_shared, zip(*map(tree_leaves, values), strict=False)))
+
+
+def _is_shared(leaves: Sequence[Any]) -> bool:
+    first = leaves[0]
+    if not all(isinstance(leaf, torch.Tensor) and leaf.shape == first.shape for leaf in leaves):
+        return exchange.are_equal(leaves) and (isinstance(first, np.ndarray) or bool(first))
+    return bool(torch.stack([first != 0, *(leaf.to(first.device) == first for leaf in leaves)]).all(0).any())
 
 
 def _stand_in(present: list[Any], rank: int) -> Any:

@@ -24,6 +24,7 @@ from elaswave.integrations.lightning.logs import update_role
 from elaswave.integrations.lightning.package import _set_sampler_epoch
 from elaswave.integrations.lightning.validation import is_divided, loader_of_rank
 from elaswave.integrations.trainer.attributes import shadowed
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.variables.undo import Undo
 from elaswave.state import state_copies, states
 
@@ -165,8 +166,9 @@ class Validation:
             _check_same_weights(self._first_weights)
         if rank == 0 and not role.is_main():
             self.meet_successor()
-        if rank != self.rounds.own_rank and not all(map(is_divided, self._evaluation_loop._combined_loader.flattened)):
-            role.tell(UNDIVIDED)
+        may_differ = rank != self.rounds.own_rank and this_worker.knows_rank
+        if may_differ and not all(map(is_divided, self._evaluation_loop._combined_loader.flattened)):
+            world.collectives.note_inexact(UNDIVIDED)
 
     def _run(self, rank: int) -> Logged:
         """Run Lightning's evaluation loop over a rank's data, and return what it has logged.

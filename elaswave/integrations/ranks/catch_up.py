@@ -381,6 +381,7 @@ class RankCatchUp:
         if not self._package["is_shared_proven"]:
             names = format_paths(sorted(paths))
             worker_log.warning(UNPROVEN.format(rank=loop.ranks.own, paths=names, step=self._step))
+            loop.script.changes.lost.update(paths)  # either that value is wrong, or the one that the script has used
 
     def _paths_of_operand(self) -> set[str]:
         """Return the paths of the tensors that share memory with the operand of the collective at the join."""

@@ -39,8 +39,8 @@ from elaswave.script.loop.membership.admission import MemberProgress
 from elaswave.script.variables.capture.records import with_secrets, without_secrets
 from elaswave.script.variables.changes import format_paths, without_paths
 
-SUMS_LACK = (
-    "the job goes on without rank {ranks}, as {why}. Sums that the script keeps for each rank lack its batches; see "
+SHRINKS = (
+    "the job goes on without rank {ranks}, as {why}. The other workers compute its batches; see "
     "docs/replacements.md#without-a-replacement"
 )
 ENDS_WITHOUT = "the training ends without the worker of rank {ranks}, so the rest of the script runs without it, too"
@@ -125,9 +125,13 @@ class FrameworkRanks(WaitingRanks):
         """The number of consecutive micro-batches of which only one may change the script's variables.
 
         A script that gets its batches one by one sees one per gradient accumulation substep, as a rank does under DDP.
-        So it counts the same on each worker, also when others have failed.
+        So it counts the same on each worker, also when others have failed. So do the hooks of a framework's loop, in a
+        job that was started with all ranks.
         """
-        return self._loop.status.kind.data_ranks if self._loop.script.is_batchwise else self.collectives.row_size
+        kind = self._loop.status.kind
+        # Ranks that are real when a pass begins may be given up in it.
+        may_share_ranks = kind.is_of_framework and (self.are_several or self.lack_workers)
+        return kind.data_ranks if self._loop.script.is_batchwise or may_share_ranks else self.collectives.row_size
 
     @property
     def call_collectives(self) -> bool:
@@ -218,7 +222,7 @@ class FrameworkRanks(WaitingRanks):
                 loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {why_unshrinkable}")
             goes_on = self.sharded.are_awaited and self.why_unshrinkable is None
             if goes_on and loop.workers.is_first:
-                worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
+                worker_log.warning(SHRINKS.format(ranks=ranks, why=review.why_over))
         return False
 
     def _why_ranks_are_needed(self) -> str:
@@ -375,8 +379,10 @@ class FrameworkRanks(WaitingRanks):
         """Give this rank its stored variables, or keep them until all ranks have come; warn of what is lacking."""
         if inherited:
             self.follow_journal(None)  # the others have still to get the state
-        if (paths := inherited.get("of_first_rank")) and self._loop.is_main:
-            worker_log.warning(ONLY_ONE_RANK.format(paths=format_paths(paths)))
+        if paths := inherited.get("of_first_rank"):
+            self.steering.note_shared_batches()  # so that no collective adds up that rank's sums several times
+            if self._loop.is_main:
+                worker_log.warning(ONLY_ONE_RANK.format(paths=format_paths(paths)))
         size, of_ranks = inherited.get("ranks") or (0, {})
         if of_ranks and size in (self.size, self.sharded.size):
             of_ranks = {rank: with_secrets(encoded) for rank, encoded in of_ranks.items()}

@@ -46,8 +46,8 @@ FURTHER_PASS = "a replacement can't join an optimizer that has called its closur
 OTHER_WEIGHTS = "hooks have changed the weights in this step, which a replacement would do once more"
 LEFT_OUT = "what only the main worker does after step {step} is left out, as its replacement has failed, too"
 IMITATED = (
-    "the job goes on without {ranks}, as {why}. Until all ranks are back, sums that the script keeps for each rank "
-    "lack their batches{evaluations}; see docs/replacements.md#without-a-replacement"
+    "the job goes on without {ranks}, as {why}. Until all ranks are back, the other workers compute their "
+    "batches{evaluations}; see docs/replacements.md#without-a-replacement"
 )
 
 

@@ -33,7 +33,8 @@ OWN_WRAPPING = (
     "gradients until a step's batches are done; see docs/fsdp.md"
 )
 CHANGED_LATE = "the fsdp_plugin was read when the Accelerator was made, so later changes have no effect: {names}"
-PRECISION_CHANGED_LATE = ("was read when the Accelerator was made", "set it before that")
+AFFECT_RESULTS = ("mixed_precision_policy", "sync_module_states", "cpu_ram_efficient_loading")
+READ_EARLIER = ("was read when the Accelerator was made", "set it before that")
 
 
 class ShownPlugin:
@@ -56,8 +57,8 @@ class ShownPlugin:
         """Enter a sharded model's block classes in the plugin, as Accelerate does; warn of options changed too late."""
         role.tell(OWN_WRAPPING)
         if names := [name for name, value in self._options.items() if getattr(self._plugin, name) != value]:
-            if "mixed_precision_policy" in names:
-                raise NotElastic("fsdp_plugin.mixed_precision_policy", "changed", *PRECISION_CHANGED_LATE)
+            if name := next((name for name in names if name in AFFECT_RESULTS), ""):
+                raise NotElastic(f"fsdp_plugin.{name}", "changed", *READ_EARLIER)
             role.tell(CHANGED_LATE.format(names=", ".join(names)))
         if self._wraps_declared_blocks:
             self._plugin.transformer_cls_names_to_wrap = [*(getattr(model, "_no_split_modules", None) or ())]

@@ -4,30 +4,39 @@ A script may seed each rank differently, or load its weights only on rank 0.
 
 Each worker reads its whole model once to compare it, and the tensors that differ go through a file that stays in the
 run folder. On several nodes, workers that share a run folder only compare their models, and refuse different ones.
-After the job's first step, each worker keeps its shard of its own model, as with plain FSDP2, and a message says so.
+Between two trainings it is the same. Within a training, and when a script starts again, each worker keeps its shard of
+its own model, as with plain FSDP2, and a message says so.
 """
 
 import itertools
+from functools import partial
 from pathlib import Path
 
 from torch import nn
 
 from elaswave.base.files import write_file
+from elaswave.core.interim import InterimMembership
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, launched
-from elaswave.integrations.interface.evaluation.early_weights import adopt_weights_of_main, digest_of
+from elaswave.integrations.interface.evaluation.early_weights import (
+    adopt_weights_of_main,
+    digest_of,
+    load_weights,
+    save_weights,
+)
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.exit_report import is_worker
 from elaswave.run.run_folder import has_begun
 
 NOT_BROADCAST = (
-    "rank 0's weights aren't broadcast after the job's first step: each worker keeps its shard of its own model. Build "
-    "the same model on all ranks; see docs/fsdp.md#initial-weights"
+    "rank 0's weights aren't broadcast in a training or after a restart: each worker keeps its shard of its own model. "
+    "Build the same model on all ranks; see docs/fsdp.md#initial-weights"
 )
 DIFFERS = (
     "has other weights on another rank, and those of rank 0 aren't broadcast on several nodes",
     "set one seed before the model is built, and load its weights on all ranks",
 )
+BROADCAST = "broadcast of the initial weights"
 
 _numbers = itertools.count()
 
@@ -37,6 +46,9 @@ def start_from_rank_0(model: nn.Module) -> None:
     folder = arrival.first_folder()
     workers = arrival.launched_workers()
     if folder is None or not is_worker() or (workers < 2 and arrival.has_one_node()):
+        return
+    if (membership := launched.world.interim_membership) is not None and launched.world.loop is None:
+        _start_between_trainings(model, folder / exchange.FOLDER, membership)
         return
     # A script that starts again later may have loaded a checkpoint, which the first start's weights must not replace.
     if has_begun(folder):
@@ -48,6 +60,27 @@ def start_from_rank_0(model: nn.Module) -> None:
         adopt_weights_of_main(model, name, None if arrival.is_spare() else exchange.launched_rank(), workers)
     elif not arrival.is_spare():
         check_same_weights(model, folder / exchange.FOLDER / name)
+
+
+def _start_between_trainings(model: nn.Module, folder: Path, membership: InterimMembership) -> None:
+    """Let the first of the present ranks pass on its weights, if any other has different ones.
+
+    A worker that has started since the last training only reads them.
+    """
+    rank = launched.world.rank
+    gather = partial(launched.world.collectives.exchange_outside, BROADCAST, rank, source=None)
+    digests = gather(str(digest_of(model))) or {}
+    if len({*digests.values()}) < 2:
+        return
+    if not arrival.has_one_node():
+        raise NotElastic("model", type(model).__name__, *DIFFERS)
+    source = min(digests)
+    path = folder / f"weights-{digests[source]}.pt"
+    if rank == source and membership.has_state:
+        folder.mkdir(exist_ok=True)
+        save_weights(model, path)
+    gather(None)  # the file is complete
+    load_weights(model, path)
 
 
 def check_same_weights(model: nn.Module, digest_file: Path) -> None:

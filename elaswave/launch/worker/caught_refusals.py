@@ -4,18 +4,18 @@ Such a script knows nothing of ElasWave, so its handler can't have dealt with th
 is raised. When the script ends, the traceback tells whether the script has caught it, or ElasWave itself.
 
 If the script ends without a further step, the refusal counts as uncaught, whatever status the script chooses. If it
-trains on, or its job has already finished, a warning at its end names the refusal.
+trains on, or its job has already finished, the process ends as usual, but names the refusal and has the status 1.
 """
 
 import atexit
+import os
 import sys
 from collections import deque
 from typing import NamedTuple
 
 from elaswave import errors
-from elaswave.base.log import worker_log
 from elaswave.launch.worker import exit_report
-from elaswave.launch.worker.status import this_worker
+from elaswave.launch.worker.status import failures_at_exit, this_worker
 
 NOTED_MAX = 8  # each keeps the frames of its traceback in memory
 
@@ -51,7 +51,7 @@ def _report() -> None:
 
     The job must not end as a success then.
 
-    The worker ends as if nobody had caught the error. If its training has gone on or is safely over, it only warns.
+    The worker ends as if nobody had caught the error. If its training has gone on or is safely over, that comes last.
     """
     refusal = next((noted for noted in reversed(_noted) if is_caught_by_script(noted.error)), None)
     has_uncaught_error = getattr(sys, "last_exc", None) is not None
@@ -62,4 +62,4 @@ def _report() -> None:
         exit_report.exit_with(refusal.error)
     else:
         text = exit_report.text_of(refusal.error)
-        worker_log.warning(f"the script has caught an error that it would not get under torchrun: {text}")
+        failures_at_exit[os.getpid()] = f"the script has caught an error that it would not get under torchrun: {text}"

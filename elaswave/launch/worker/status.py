@@ -60,3 +60,4 @@ class WorkerStatus:
 
 
 this_worker = WorkerStatus()
+failures_at_exit: dict[int, str] = {}  # why a finished training has failed; by pid, as children inherit it

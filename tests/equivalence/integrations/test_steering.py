@@ -62,6 +62,16 @@ def test_with_stand_ins_it_shrinks(framework, tmp_path):
     assert shrunk.digests[16] == run(tmp_path / "healthy", framework, "log").digests[16]
 
 
+@pytest.mark.slow
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_without_a_collective_it_shrinks_and_each_worker_counts_as_one_rank(framework, tmp_path):
+    shrunk = run(tmp_path, framework, "count", DIE="batch:6")
+    assert "goes on without rank 1" in shrunk.output
+    assert shrunk.totals == {"4.00"}, shrunk.output
+    assert 16 in shrunk.digests
+
+
 def test_a_job_that_has_shrunk_before_its_first_collective_prints_no_wrong_total_even_after_a_resume(tmp_path):
     ended = run(tmp_path / "ended", "accelerate", "log", fails=True, DIE="batch:2")
     assert re.search(rf"is saved.*--checkpoint.resume=.* {STAND_INS}", ended.output), ended.output

@@ -1,6 +1,7 @@
 """An unedited script whose ranks sum their losses over an epoch, and reduce them for a scheduler or only for a log.
 
-FRAMEWORK is accelerate, sharded, trainer or lightning; USE is plateau or log; DIE=place:step kills rank 1 there.
+FRAMEWORK is accelerate, sharded, trainer or lightning; USE is plateau, log, or count for no collective.
+DIE=place:step kills rank 1 there.
 """
 
 # ruff: noqa: T201
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader
 EPOCHS = 4
 FRAMEWORK = os.environ["FRAMEWORK"]
 STEERS = os.environ["USE"] == "plateau"
+COUNTS = os.environ["USE"] == "count"
 TARGETS = torch.tensor([3.0, 12.0, 0.0]).repeat(4)[:, None] + torch.arange(12)[:, None] / 8
 
 
@@ -34,11 +36,18 @@ class Net(torch.nn.Module):
         return (self.layer(torch.ones(1, 1)) - y).square().mean()
 
 
+def summand(loss):
+    return 1.0 if COUNTS else loss.detach()
+
+
 def plateau_of(optimizer):
     return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.1)
 
 
 def end_epoch(own_total, plateau):
+    if COUNTS:
+        print(f"TOTAL {own_total.item():.2f};", flush=True)
+        return
     total = own_total.clone()
     dist.all_reduce(total)
     if STEERS:
@@ -66,7 +75,7 @@ def with_accelerate():
             die("tail", steps + 1)
             optimizer.step()
             optimizer.zero_grad()
-            total += loss.detach()
+            total += summand(loss)
             steps += 1
         assert steps == (epoch + 1) * len(loader)
         end_epoch(total, plateau)
@@ -81,7 +90,7 @@ def with_trainer():
         def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
             die("batch", self.state.global_step + 1)
             loss = model(inputs["y"])
-            self.total += loss.detach()
+            self.total += summand(loss)
             return loss
 
     class Callback(transformers.TrainerCallback):
@@ -110,12 +119,12 @@ def with_lightning():
         def __init__(self):
             super().__init__()
             self.net = Net()
-            self.total = torchmetrics.SumMetric()
+            self.total = torchmetrics.SumMetric(sync_on_compute=not COUNTS)
 
         def training_step(self, y, index):
             die("batch", self.global_step + 1)
             loss = self.net(y)
-            self.total.update(loss.detach())
+            self.total.update(summand(loss))
             return loss
 
         def on_train_epoch_end(self):

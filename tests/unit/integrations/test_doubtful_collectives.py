@@ -4,8 +4,10 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+import torch
 from support.lazy import Lazy
 
+from elaswave.core import ending
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.collectives import Collectives
 from elaswave.integrations.interface.places import ScriptRegion
@@ -13,8 +15,10 @@ from elaswave.integrations.interface.places import ScriptRegion
 lightning_trainer = Lazy("elaswave.integrations.lightning.trainer")
 
 
-def gather_after_whole_evaluation(*values, has_gathered=True):
-    world = SimpleNamespace(place=ScriptRegion.OUTSIDE, imitated=None, rank=0, size=len(values))
+def gather_after_whole_evaluation(*values, has_gathered=True, size=0, stand_ins=False):
+    world = SimpleNamespace(place=ScriptRegion.OUTSIDE, imitated=None, rank=0, size=size or len(values))
+    world.loop = SimpleNamespace(is_catching_up=False, member=mock.Mock())
+    world.loop.member.config.elasticity.rank_stand_ins = stand_ins
     collectives = Collectives(world, mock.Mock(), None, None, follows_imitation=True, has_all_batches=not has_gathered)
     collectives.exchange_outside = lambda *_: dict(enumerate(values))
     collectives._review = lambda *_, **__: None
@@ -28,6 +32,22 @@ def test_a_count_that_every_worker_may_have_made_of_all_batches_is_not_summed():
 
 def test_the_ranks_own_values_are_gathered_after_such_an_evaluation():
     assert gather_after_whole_evaluation(1.5, 2.5) == [1.5, 2.5]
+    gather_after_whole_evaluation(torch.tensor([0.0, 1.5]), torch.tensor([0.0, 2.5]))
+    assert not ending.failures_at_exit
+
+
+@pytest.mark.parametrize("stand_ins", [False, True])
+@pytest.mark.parametrize(
+    ("values", "size", "told"),
+    [
+        (torch.tensor([[40, 1.5], [40, 2.5]]), 2, "once for every worker"),
+        ([{"seen": 40, "loss": 1.5}, {"seen": 40, "loss": 2.5}], 2, "once for every worker"),
+        ([1.5, 2.5], 3, "lacks rank 2"),
+    ],
+)
+def test_a_result_that_may_be_inexact_fails_the_job_unless_it_is_accepted(values, size, told, stand_ins):
+    gather_after_whole_evaluation(*values, size=size, stand_ins=stand_ins)
+    assert [told in why for why in ending.failures_at_exit.values()] == ([] if stand_ins else [True])
 
 
 def test_a_count_stands_for_all_ranks_if_the_loop_has_gathered_nothing():

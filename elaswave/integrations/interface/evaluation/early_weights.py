@@ -38,10 +38,22 @@ def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int 
         folder.mkdir(parents=True, exist_ok=True)
         write_file(folder / str(rank), json.dumps({name: _digest_of(tensor) for name, tensor in tensors.items()}))
         if rank == 0:
-            names = _differing(tensors, [folder / str(other) for other in range(ranks)])
-            kept_file.save(path, {name: tensors[name].to("cpu", copy=True) for name in names})
+            save_weights(module, path, _differing(tensors, [folder / str(other) for other in range(ranks)]))
     exchange.await_files(run_folder, [path], "the broadcast of rank 0's weights")
-    for name, weight in torch.load(path, mmap=True, weights_only=True).items() if path.exists() else ():
+    if path.exists():
+        load_weights(module, path)
+
+
+def save_weights(module: torch.nn.Module, path: Path, names: Sequence[str] | None = None) -> None:
+    """Write a module's parameters and buffers for `load_weights`: all, or those with these names."""
+    tensors = _tensors_of(module)
+    kept_file.save(path, {name: tensors[name].to("cpu", copy=True) for name in (tensors if names is None else names)})
+
+
+def load_weights(module: torch.nn.Module, path: Path) -> None:
+    """Give a module the tensors that `save_weights` has written."""
+    tensors = _tensors_of(module)
+    for name, weight in torch.load(path, mmap=True, weights_only=True).items():
         local_tensor = tensors.get(name)
         if local_tensor is not None and _digest_of(local_tensor) != _digest_of(
             weight

@@ -86,7 +86,6 @@ class BatchwiseTraining:
         self.job = job
         self.accumulate = accumulate
         self.group_size = group_size
-        self.is_resumed = False
         self._backward_name = backward_name
         self._checks = LoopChecks(self, backward_name)
         self._epoch_limit = epoch_limit

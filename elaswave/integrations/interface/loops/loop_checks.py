@@ -6,10 +6,8 @@ import weakref
 from types import CodeType
 from typing import Any, Protocol
 
-from elaswave.base.log import Notices
 from elaswave.config import Config, ScriptState
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
 from elaswave.integrations.interface.loops.rank_reading import RankReading
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
@@ -17,7 +15,6 @@ from elaswave.integrations.ranks.ranks import ranks_of
 from elaswave.integrations.ranks.steps.step import of_ranks
 from elaswave.job import Job, loop_of
 from elaswave.launch.launch_settings import with_launcher_settings
-from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import frames_above, is_of_script
 
@@ -68,7 +65,6 @@ class Rounds(Protocol):
 
     job: Job
     accumulate: int
-    is_resumed: bool
     is_training: bool
     present_round: int
     splits_batches: bool
@@ -90,7 +86,6 @@ class LoopChecks:
         """Set up the checks that refuse a training loop which would train differently in an elastic job."""
         self._training: Rounds = weakref.proxy(training)  # a cycle would keep its models in memory
         self._backward_name = backward_name
-        self._notices = Notices()
         self._place_of_backward = list[Any]()  # the script's call stack at the step's first backward call
         self._edits = dict[int, bool]()  # by round of the step, whether the script has changed `.grad` before it
 
@@ -101,7 +96,7 @@ class LoopChecks:
     def check_accumulation(self, step: Step) -> None:
         """Check that gradients which no optimizer has used can be carried into the next step.
 
-        Raises NotElastic if they can't. If the script has edited them, it falls back or gets a warning.
+        Raises NotElastic if they can't. So it does if the script has edited them.
         """
         loop = loop_of(self._training.job)
         if not self._training.can_carry_gradients:
@@ -143,36 +138,24 @@ class LoopChecks:
             raise NotElastic(self._backward_name, "called in two places", *BRANCHES_BY_COUNTER)
 
     def check_loop(self, script_loop: ScriptLoop | None) -> None:
-        """Record why the script's loop can't run again for a failed worker's batch, if so; raise that if it has to.
-
-        A run that has already trained with this loop only gets a warning, so that it can still resume.
-        """
+        """Record why the script's loop can't run again for a failed worker's batch, if so; raise that if it has to."""
         refusal = None if script_loop is None else script_loop.refusal()
         if refusal is None:
             return
         loop = loop_of(self._training.job)
         ranks_of(loop).why_unshrinkable = loop.ranks.why_unshrinkable or refusal
-        if loop.ranks.are_real or loop.gradients.are_retained or loop.replay.is_on:
-            return
-        if not (self._training.is_resumed or this_worker.has_earlier_work):
+        if not (loop.ranks.are_real or loop.gradients.are_retained or loop.replay.is_on):
             raise refusal
-        role.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
 
     def check_iterators(self, script_loop: ScriptLoop | None) -> None:
-        """Raise NotElastic if the loop's body has advanced another iterator in a batch that was repeated.
-
-        A run that has already trained with this loop only gets a warning, so that it can still resume.
-        """
+        """Raise NotElastic if the loop's body has advanced another iterator in a batch that was repeated."""
         script = loop_of(self._training.job).script
         moved = script.moved_iterators
         if not moved or script_loop is None:
             return
         script.moved_iterators = {}
-        for path in sorted(path for number, path in moved.items() if number not in script_loop.feeding_ids):
-            difference = NotElastic("the iterator", f"{path}, {script_loop.place}", *ADVANCED_IN_BODY)
-            if not self._training.is_resumed:
-                raise difference
-            self._notices.tell(path, f"in step {self._training.job.step + 1}, {difference}")
+        if paths := [path for number, path in moved.items() if number not in script_loop.feeding_ids]:
+            raise NotElastic("the iterator", f"{min(paths)}, {script_loop.place}", *ADVANCED_IN_BODY)
 
     def check_skipped(self, batch: int, skipped: int) -> None:
         """Raise NotElastic if a script that resumes with another step size skips the wrong number of batches.

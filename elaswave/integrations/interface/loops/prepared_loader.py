@@ -17,11 +17,11 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from elaswave.core.ending import note_left_out
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.callers import calling_frame
-from elaswave.integrations.interface.divided_work import ALL_BATCHES
 from elaswave.integrations.interface.evaluation.shared_outputs import SharedOutputs
 from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.loops import shares
@@ -36,6 +36,10 @@ from elaswave.script.variables.objects import frames_above, is_of_script
 EARLY_LENGTH = (
     "is asked before the loader's first loop, and is {told}. But a loop that trains gets {rounds} batches, and one "
     "that evaluates gets all {batches} on every worker"
+)
+SHARE_WAS_TOLD = (
+    "the script has taken the length of one rank's share of an evaluation loader, and its next loop has got all "
+    "batches; ask for that length in or after the loop"
 )
 ASK_LATER = "Ask in or after the loop; for an evaluation, also within torch.no_grad()"
 
@@ -326,7 +330,7 @@ class Loader:
         training = self._training
         loop = loop_of(training.job)
         if self._has_told_share:
-            role.tell(ALL_BATCHES)
+            note_left_out(SHARE_WAS_TOLD)
         dataset: Any = self.loader.dataset
         if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, training.data_ranks):
             dataset.set_epoch(self.epoch)

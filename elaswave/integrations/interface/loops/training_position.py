@@ -81,7 +81,6 @@ class TrainingPosition:
         self._epochs_begun = state["epochs"]
         training.loader_epochs.resume(state)
         training.reading.resume(state if state["step"] else None)
-        training.is_resumed = True
         loop = loop_for_kept_models(training.job)
         loop.gradients.resume(state["exponents"])
         loop.reports.trackers.resume(state.get("trackers", {}), logs=role.is_main())
