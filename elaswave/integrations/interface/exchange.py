@@ -227,9 +227,13 @@ def in_training(
 
 def barrier_in_training(loop: Loop) -> None:
     """Wait for all workers that have the state. There is no result, so the journal gets no event."""
+    gather_unrecorded(loop, "barrier", lambda: None)
+
+
+def gather_unrecorded(loop: Loop, name: str, value: Callable[[], Any]) -> list[Any]:
+    """All-gather a JSON value that the script doesn't get, at the call `name`; empty in a worker without the state."""
     loop.close_left_step()
-    if not loop.is_catching_up:
-        _meet_workers(loop, "calls barrier", lambda: None)
+    return [] if loop.is_catching_up else _meet_workers(loop, f"calls {name}", value)
 
 
 def have_all_come(loop: Loop, name: str, rank: Callable[[], int], size: int) -> bool:

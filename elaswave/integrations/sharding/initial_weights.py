@@ -4,18 +4,15 @@ A script may seed each rank differently, or load its weights only on rank 0.
 
 Each worker reads its whole model once to compare it, and the tensors that differ go through a file that stays in the
 run folder. On several nodes, workers that share a run folder only compare their models, and refuse different ones.
-Between two trainings it is the same. Within a training, and when a script starts again, each worker keeps its shard of
-its own model, as with plain FSDP2, and a message says so.
+When a script starts again, each worker keeps its shard of its own model, as with plain FSDP2, and a message says so.
 """
 
 import itertools
-from functools import partial
 from pathlib import Path
 
 from torch import nn
 
 from elaswave.base.files import write_file
-from elaswave.core.interim import InterimMembership
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.evaluation.early_weights import (
@@ -29,7 +26,7 @@ from elaswave.launch.worker.exit_report import is_worker
 from elaswave.run.run_folder import has_begun
 
 NOT_BROADCAST = (
-    "rank 0's weights aren't broadcast in a training or after a restart: each worker keeps its shard of its own model. "
+    "rank 0's weights aren't broadcast when the script starts again: each worker keeps its shard of its own model. "
     "Build the same model on all ranks; see docs/fsdp.md#initial-weights"
 )
 DIFFERS = (
@@ -47,12 +44,10 @@ def start_from_rank_0(model: nn.Module) -> None:
     workers = arrival.launched_workers()
     if folder is None or not is_worker() or (workers < 2 and arrival.has_one_node()):
         return
-    if (membership := launched.world.interim_membership) is not None and launched.world.loop is None:
-        _start_between_trainings(model, folder / exchange.FOLDER, membership)
-        return
     # A script that starts again later may have loaded a checkpoint, which the first start's weights must not replace.
     if has_begun(folder):
-        if not successor.is_successor():  # that one gets the job's weights
+        # A successor gets the job's weights.
+        if not (_broadcast_later(model, folder / exchange.FOLDER) or successor.is_successor()):
             launched.role.tell(NOT_BROADCAST)
         return
     name = f"sharded-{next(_numbers)}"
@@ -62,25 +57,31 @@ def start_from_rank_0(model: nn.Module) -> None:
         check_same_weights(model, folder / exchange.FOLDER / name)
 
 
-def _start_between_trainings(model: nn.Module, folder: Path, membership: InterimMembership) -> None:
-    """Let the first of the present ranks pass on its weights, if any other has different ones.
+def _broadcast_later(model: nn.Module, folder: Path) -> bool:
+    """Let the first of the present ranks pass on its weights, if any other has different ones. Collective.
 
-    A worker that has started since the last training only reads them.
+    Returns False if this process only follows the others, or has not met them yet.
     """
-    rank = launched.world.rank
-    gather = partial(launched.world.collectives.exchange_outside, BROADCAST, rank, source=None)
-    digests = gather(str(digest_of(model))) or {}
-    if len({*digests.values()}) < 2:
-        return
-    if not arrival.has_one_node():
-        raise NotElastic("model", type(model).__name__, *DIFFERS)
-    source = min(digests)
-    path = folder / f"weights-{digests[source]}.pt"
-    if rank == source and membership.has_state:
-        folder.mkdir(exist_ok=True)
-        save_weights(model, path)
-    gather(None)  # the file is complete
-    load_weights(model, path)
+    world = launched.world
+    rank = world.rank
+
+    def gather(value: str) -> exchange.Values:
+        if (loop := world.loop) is not None:
+            return dict(exchange.gather_unrecorded(loop, BROADCAST, lambda: [rank, value]))
+        return (world.interim_membership and world.collectives.exchange_outside(BROADCAST, rank, value, None)) or {}
+
+    digests = gather(str(digest_of(model))) if world.is_with_others else {}
+    if len({*digests.values()}) > 1:
+        if not arrival.has_one_node():
+            raise NotElastic("model", type(model).__name__, *DIFFERS)
+        source = min(digests)
+        path = folder / f"weights-{int(digests[source])}.pt"
+        if rank == source and not path.exists():
+            folder.mkdir(exist_ok=True)
+            save_weights(model, path)
+        gather("")  # the file is complete
+        load_weights(model, path)
+    return bool(digests)
 
 
 def check_same_weights(model: nn.Module, digest_file: Path) -> None:
