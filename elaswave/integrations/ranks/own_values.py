@@ -5,7 +5,7 @@ installed toolkit that runs the loop. For what isn't copied, the replacement kee
 what all survivors have in common.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 
 import torch
 
@@ -13,6 +13,7 @@ from elaswave.base.device_copies import finish_reads
 from elaswave.script.variables.capture.outbox import Outbox
 from elaswave.script.variables.capture.records import Capture, RankValues, values_of
 from elaswave.script.variables.capture.restore import Restoration
+from elaswave.script.variables.capture.value_files import is_in_file
 from elaswave.script.variables.capture.watch import Watch, variables_among
 from elaswave.script.variables.objects import Roots, resolve_lazy_imports
 
@@ -36,8 +37,8 @@ class OwnValues:
         self._script_roots = roots
         self._further_roots = further_roots
         self._kept_ids = left_out
-        self._watch = Watch()
         self._outbox = Outbox()
+        self._watch = Watch(unique=self._outbox.files.unique)
 
     @property
     def committed(self) -> RankValues:
@@ -46,11 +47,22 @@ class OwnValues:
 
     @property
     def too_large(self) -> set[str]:
-        """The paths of the changed values that are too large to capture, and that a replacement would miss.
+        """The paths of the changed values that are too large to capture, and that a replacement gets from others.
 
         Values that each step binds anew don't count.
         """
-        return {path for path, is_lasting in self._outbox.left_out.items() if is_lasting}
+        return {path for path in self.suspects() if not self.is_carried(path)}
+
+    def suspects(self) -> list[str]:
+        """Return the paths of the lasting values that captures leave out, and that may be this rank's own."""
+        return [path for path, is_lasting in self._outbox.left_out.items() if is_lasting]
+
+    def is_carried(self, path: str) -> bool:
+        return path in self._outbox.files.unique
+
+    def carry(self, paths: Sequence[str]) -> None:
+        """Put the large values at these paths into files from now on, as they differ between the ranks."""
+        self._outbox.files.add_unique(paths, self._watch.owners.values())
 
     def _roots(self) -> Roots:
         return variables_among(self._script_roots()) | {**self._further_roots()}
@@ -69,7 +81,7 @@ class OwnValues:
     def renew_baseline(self) -> None:
         """Keep the changes so far for the next capture, and let the next `begin` take another baseline."""
         self._scan()
-        self._watch = Watch()
+        self._watch = Watch(unique=self._outbox.files.unique)
 
     def _scan(self, *, is_limited: bool = True) -> None:
         self._outbox.take(self._watch.scan(self._roots(), is_limited=is_limited))
@@ -126,6 +138,7 @@ class OwnValues:
         self._scan(is_limited=False)
         if paths is None:
             self._continue_from(values.encode())
+        self.carry([path for path, record in values.records.items() if is_in_file(record)])
         return failed
 
     def _continue_from(self, data: bytes) -> None:

@@ -32,6 +32,7 @@ from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.integrations.ranks.schedules import Schedules
 from elaswave.integrations.ranks.variable_samples import VariableSamples
 from elaswave.script.loop.core import LoopCore
+from elaswave.script.variables.capture import value_files
 from elaswave.script.variables.capture.records import (
     Capture,
     RankValues,
@@ -46,7 +47,6 @@ from elaswave.state import states
 RESULTS_BYTES_MAX = 256 << 20
 DELETED_PATHS_MAX = 1 << 16  # that are remembered as differing, as a script may fill an emptied list again
 RESULT_BYTES = 64  # what a small value counts as
-NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
 LOST_CHANGES = ", and may lack what a rank has changed of {paths} behind that step's backward"
 COMPARED_IN_PART = (
     "nothing is lost if the script only reads or extends these variables: {paths}. They are too large to be compared "
@@ -120,7 +120,7 @@ class RankSnapshots:
         self._workers = loop.workers
         self._status = loop.status
         self._ranks = ranks
-        self._own = own_values
+        self._own = loop.script.large_values.of_rank = own_values
         self.point: SafePoint | None = None
         self.results: list[Any] | None = []
         self._results_bytes = 0
@@ -382,6 +382,11 @@ class RankSnapshots:
         known = self.held | {own_rank: self._own.committed}
         return {rank: as_tensor(values.encode()) for rank, values in known.items() if rank in wanted}
 
+    def note_uncarried(self, ranks: Collection[int]) -> None:
+        """Count those large values of failed ranks as lost that are their own, and were not yet in a file."""
+        left_out = (path for rank in ranks if rank in self.held for path in self.held[rank].left_out)
+        self._script.changes.lost.update(filter(self._own.is_carried, left_out))
+
     def changed_paths(self) -> set[str]:
         """Return the paths of the variables that have other values than at the safe point."""
         capture = self.capture()
@@ -397,6 +402,7 @@ class RankSnapshots:
         That is their last snapshots of script variables, which variables differ between ranks, and the results of
         collectives, gradient norms and scheduler states recorded with or since those snapshots.
         """
+        self.note_uncarried(ranks)
         present_capture = self.capture()
         capture = self._before_update or present_capture
         own_row = {
@@ -522,9 +528,12 @@ class RankSnapshots:
 
     def _restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
         with self._replay.unrecorded():
-            if failed := self._own.restore(values, self._member.device, paths):
-                worker_log.warning(NOT_SET.format(rank=self._ranks.own, paths=format_paths(failed)))
-                self._script.changes.lost.update(failed)
+            self._script.changes.lost.update(self._own.restore(values, self._member.device, paths))
+
+    def stored_files(self) -> dict[str, torch.Tensor]:
+        """Return the files with the large values that `for_checkpoint` names."""
+        of_ranks = (values_of(as_bytes(stored)) for stored in self.for_checkpoint.values())
+        return value_files.files_of(record for values in of_ranks for record in values.records.values())
 
     def stored_paths(self) -> set[str]:
         """Return the paths of the variables that `for_checkpoint` has of any rank."""

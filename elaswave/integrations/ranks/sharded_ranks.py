@@ -218,6 +218,7 @@ class ShardedRanks(RanksOfShards):
         own_row = None
         if is_witness and self._point is not None:
             known = snapshots.known_values(self._point.rank, ranks)
+            snapshots.note_uncarried(ranks)
             passing = [path for path, record in snapshots.present_values().records.items() if record.is_passing]
             own_row = [known, sorted(snapshots.changed_paths()), sorted(snapshots.differing), passing]
         rows = [*filter(None, states.all_gather(self._workers.group, own_row))]

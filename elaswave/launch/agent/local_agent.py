@@ -7,6 +7,7 @@ torch kills all local workers when one fails; `PerRankContext` overrides the met
 import contextlib
 import logging
 import os
+import shutil
 import signal
 import threading
 from collections.abc import Generator
@@ -33,7 +34,7 @@ from elaswave.launch.agent.output import WaitNotice
 from elaswave.launch.agent.program import Program
 from elaswave.launch.agent.worker_process import WorkerProcess
 from elaswave.launch.stop_deadline import StopDeadline, stop_timeout_s
-from elaswave.launch.worker import notices
+from elaswave.launch.worker import notices, successor
 from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, gpus_of_ranks
 from elaswave.launch.worker.node_client import LOCAL_RANK
 from elaswave.launch.worker.notices import TORCH_SIGNALS
@@ -91,7 +92,8 @@ class ElasticAgent(LocalElasticAgent):
     def _remove_file_history(self) -> None:
         """Remove the job's file history from the run folder, unless the job goes on without this node.
 
-        The history has earlier versions of the script's files, for replacement workers that repeat its setup.
+        The history has earlier versions of the script's files, for replacement workers that repeat its setup. The
+        large values that workers have left for their replacements go, too.
         """
         folder = current_run_folder()
         if folder is None or not isinstance(self._pcontext, PerRankContext):
@@ -100,6 +102,7 @@ class ElasticAgent(LocalElasticAgent):
         view = service.view
         if view is not None and (view.finished or all(member.node_id == service.node_id for member in view.members)):
             write_sandbox.remove_history(folder)
+            shutil.rmtree(successor.values_folder_in(folder), ignore_errors=True)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         """Start the node's first workers as `WorkerProcess`es, and begin to supervise them; return pids by rank."""

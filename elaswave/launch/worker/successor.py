@@ -197,6 +197,11 @@ def folder_in(run_folder: Path) -> Path:
     return of_first_training(run_folder) / SUCCESSION_FOLDER
 
 
+def values_folder_in(run_folder: Path) -> Path:
+    """Return the folder in which a worker leaves the large values that only it has, for whoever takes its place."""
+    return folder_in(run_folder) / "values"
+
+
 # -- in a launcher ---------------------------------------------------------------------------------------------
 
 

@@ -275,7 +275,7 @@ class Loop(CheckedLoop):
                         self._wait_for_pending_step()
             raise
         self.replay.pause()
-        main_tasks.end_tasks()
+        main_tasks.end_tasks(ends_step=True)
 
     def commit(self, *, is_at_exit: bool = False) -> None:
         """Commit the present step, or its replay, once the script's code of it has ended.

@@ -4,41 +4,42 @@ Between two steps, the main worker tells the others what it has changed since th
 it has changed in callbacks. Of that, each keeps what it hasn't changed itself, and sets it when it takes over.
 
 Of a growing list, only the new entries are sent. A tensor on a GPU is sent a step later, so that no step waits for it.
+Large tensors go to `value_files`. What the next main worker can't set is lost; see `losses`.
 """
 
 import base64
 import weakref
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 
 from elaswave.base import device as devices
 from elaswave.base import device_copies
-from elaswave.base.log import worker_log
 from elaswave.base.user_code import module_of
 from elaswave.errors import ProtocolError
 from elaswave.script.variables import objects
-from elaswave.script.variables.capture.nodes import Node, Scan
+from elaswave.script.variables.capture import value_files
+from elaswave.script.variables.capture.nodes import Node, Scan, without_numbers
 from elaswave.script.variables.capture.outbox import Outbox, copy_on_devices, limit_changes
 from elaswave.script.variables.capture.records import (
     Capture,
     Change,
     DeviceCopy,
     Staged,
+    as_tensor,
     data_of,
+    values_of,
     with_secrets,
     without_secrets,
 )
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.watch import Watch, variables_among
-from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import LONG_CONTAINER, Reached, Roots, is_of_script
 from elaswave.script.variables.values import PARTS_MAX
 
 REBOUND_BYTES_MAX = 16 << 10  # a larger tensor that each step binds anew is probably a batch
-REMEDY = "change them on all workers, see docs/replacements.md#the-main-worker"
 
 
 class MainValues:
@@ -59,10 +60,11 @@ class MainValues:
         self._note_lost = note_lost
         self._script_roots = roots
         self._kept_ids = kept_ids
-        self._watch = Watch(is_selective=True)
         self._held = weakref.WeakValueDictionary[str, Any]()  # the script's objects that only libraries hold
         self._callbacks: tuple[str, ...] = ()  # their addresses; they may know the main worker without asking
         self._outbox = Outbox()  # its committed values are the main worker's, on all workers
+        self._files = self._outbox.files
+        self._watch = Watch(is_selective=True, unique=self._files.unique)
         self._is_main = False
         self._is_asked = False  # since the last report
         self._changed = set[str]()  # paths that this worker has changed since the script asked
@@ -76,17 +78,19 @@ class MainValues:
         self._reported: Capture | None = None
         self._is_report_taken = False
         self._must_send_all = False
+        self._is_scanned = False  # no line of the script has run since the last scan
+        self._may_lack_changes = False  # see `learn_of_task`
 
     @property
-    def too_large(self) -> Mapping[str, bool]:
-        """The main worker's changed values that aren't passed on, each with whether it lasts; none on other workers."""
-        return self._outbox.left_out if self._is_main else {}
+    def too_large(self) -> tuple[()]:
+        return ()
 
     def note_question(self, *, is_main: bool) -> None:
         """Note that the script asks whether this is the main worker; later changes may be the main worker's alone.
 
         A worker that becomes the main one here takes over the last one's values.
         """
+        self._is_scanned = False
         if not self._is_asked:
             self.begin_step()
             self._scan()
@@ -205,16 +209,18 @@ class MainValues:
         """Leave out the large values that each step binds anew, as they are probably batches."""
         for path in self._last_changed & scan.changes.keys():
             change = scan.changes[path]
-            if change is not None and change.size > REBOUND_BYTES_MAX and _is_short_lived(scan.nodes.get(path), scan):
+            is_large = change is not None and change.size > REBOUND_BYTES_MAX and path not in self._files.unique
+            if is_large and _is_short_lived(scan.nodes.get(path), scan):
                 scan.nodes[path].forget()
                 scan.nodes[path].leave_out(scan)
 
     def _take_over(self) -> None:
-        """Become the main worker: set the values that only the last one has changed, and warn of lost ones."""
+        """Become the main worker: set the values that only the last one has changed, and note those that are lost."""
         values = self._outbox.committed
         if self._of_main:
             objects.resolve_lazy_imports(self._of_main, self._roots())
             self._scan(is_limited=False)
+        self.note_unreported()
         self._is_main = True
         self._must_send_all = bool(values.paths)  # some workers may lack the last report
         for node in self._watch.owners.values():
@@ -229,41 +235,46 @@ class MainValues:
         scan = self._watch.scan(self._roots(), is_limited=False)
         self._omit(scan, [path for path in scan.changes if path not in self._of_main or path in failed])
         self._on_device.add(copy_on_devices(scan))
-        self._note_lost(failed | (self._of_main & self._outdated))
-        if lost := [*failed, *self._of_main.intersection(values.left_out)]:
-            worker_log.warning(f"the new main worker lacks the last one's {format_paths(sorted(lost))}; {REMEDY}")
-        if outdated := self._of_main & self._outdated:
-            names = format_paths(sorted(outdated))
-            worker_log.warning(f"the new main worker has {names} as of one step earlier, being on a device; {REMEDY}")
+        self._changed |= self._of_main  # others may not have heard of the last one's latest
+        self._note_lost(failed | self._of_main.intersection((*self._outdated, *values.left_out)))
 
-    def report(self) -> dict[str, Any]:
+    def report(self, *, is_last: bool = False) -> dict[str, Any]:
         """Return the variables that the main worker has changed since the script checked `is_main`, as JSON data.
 
         The result is empty on other workers. They keep it in case one of them becomes the main worker. Call this
-        between two steps.
+        between two steps. `is_last`: this worker is about to leave, and so takes the time for all large values.
         """
-        if self._reported is not None or not (self._is_asked or self._callbacks or self._on_device.is_busy):
+        is_watching = self._is_asked or self._callbacks
+        has_files = self._is_main and (self._files.has_work or (is_last and self._files.unique))
+        if self._reported is not None or not (is_watching or has_files or self._on_device.is_busy):
             return self._report
         for changes in self._on_device.finish():
             self._outbox.add(changes, {})
-        if self._is_asked or self._callbacks:
-            self._scan()
+        if has_files or (is_watching and not self._is_scanned):
+            self._scan(is_limited=not (has_files and is_last))
         self._on_device.start()
+        self._is_scanned = False
         self._is_asked = False
         self._last_changed = self._changed
         self._last_changed_early = self._changed_early
         self._changed = set()
         self._changed_early = set()
+        return self._make_report()
+
+    def _make_report(self) -> dict[str, Any]:
         self._reported = capture = self._outbox.capture()
         if self._is_main and (capture.changes or self._last_changed or self._last_changed_early or self._must_send_all):
-            messages = [self._outbox.committed.encode()] if self._must_send_all else []
             self._report = {
-                "messages": [base64.b64encode(message).decode() for message in (*messages, capture.encode())],
+                "messages": self._messages_of(capture),
                 "changed": [*self._last_changed],
                 "early": [*self._last_changed_early],
                 "outdated": [*self._on_device.paths],
             }
         return self._report
+
+    def _messages_of(self, capture: Capture) -> list[str]:
+        messages = [self._outbox.committed.encode()] if self._must_send_all else []
+        return [base64.b64encode(message).decode() for message in (*messages, capture.encode())]
 
     def learn(self, report: Mapping[str, Any]) -> None:
         """Apply the main worker's report of its changed variables, and note which of them this worker has not changed.
@@ -271,6 +282,7 @@ class MainValues:
         This worker sets those if it becomes the main one. All workers call this, also the main one; the report may be
         the same as the last.
         """
+        self._may_lack_changes = False
         if not report:
             return
         self._is_report_taken = report == self._report
@@ -278,23 +290,93 @@ class MainValues:
             self._is_main = False
             self._outbox.pending.clear()
             self._outbox.left_out.clear()
-        values = self._outbox.committed
-        try:
-            for message in report["messages"]:
-                values.apply(base64.b64decode(message))
-            changed = {*report["changed"]}
-            early = {*report["early"]}
-            self._outdated = {*report["outdated"]}
-        except (KeyError, TypeError, ValueError) as error:
-            raise ProtocolError(f"the main worker sent variables that can't be read: {error!r}") from None
-        left_out = {*values.left_out}
+        changed, early = self._apply(report)
         self._of_main -= changed | early
         changed = (
             changed | early if self._is_main else (changed | (early - self._last_changed_early)) - self._last_changed
         )
-        self._of_main |= {path for path in changed if path in values.records or path in left_out} | (
-            changed & self._outdated
-        )
+        self._note_of_main(changed)
+
+    def _apply(self, report: Mapping[str, Any]) -> tuple[set[str], set[str]]:
+        """Store the values of a report, and return the paths that have changed after the question, and before it."""
+        try:
+            for message in report["messages"]:
+                self._outbox.committed.apply(base64.b64decode(message))
+            self._outdated = {*report["outdated"]}
+            return {*report["changed"]}, {*report["early"]}
+        except (KeyError, TypeError, ValueError) as error:
+            raise ProtocolError(f"the main worker sent variables that can't be read: {error!r}") from None
+
+    def _note_of_main(self, changed: set[str]) -> None:
+        """Note that only the main worker has changed these paths, unless they have no value any more."""
+        values = self._outbox.committed
+        unsent = self._outdated.union(values.left_out)
+        self._of_main |= {path for path in changed if path in values.records or path in unsent}
+
+    # -- within a step -------------------------------------------------------------------------------------------
+
+    def report_task(self, *, ends_step: bool) -> dict[str, Any]:
+        """Return the main worker's changes in this step so far, for those that have waited for its task to be done.
+
+        They run on, and so can't repeat that task any more. `ends_step`: no line of the script runs before `report`.
+        """
+        if not (self._is_main and self._is_asked):
+            return {}
+        self._scan()
+        self._is_scanned = ends_step
+        if not self._changed:
+            return {}
+        messages = self._messages_of(self._outbox.capture())
+        return {"messages": messages, "changed": [*self._changed], "early": [], "outdated": [*self._on_device.paths]}
+
+    def learn_of_task(self, report: Mapping[str, Any] | None) -> None:
+        """Take the main worker's `report_task`; None if this worker runs on without knowing what the task changes."""
+        self._may_lack_changes = report is None
+        if report and not self._is_main:
+            self._note_of_main(self._apply(report)[0] - self._changed)
+
+    def note_unreported(self) -> None:
+        """Count the main worker's values as lost, if it has failed after a task of which this worker knows nothing."""
+        if self._may_lack_changes:
+            records = self._outbox.committed.records
+            self._note_lost([path for path in self._of_main if path not in records or not records[path].is_passing])
+        self._may_lack_changes = False
+
+    # -- large values --------------------------------------------------------------------------------------------
+
+    def suspects(self) -> Collection[str]:
+        """Return the paths of large values that may need to be carried, or no longer; call this after `report`.
+
+        The main worker names those that it has just changed, and the others those that they lack.
+        """
+        if not self._is_main:
+            return self._of_main.intersection(self._outbox.committed.left_out)
+        left_out = self._outbox.left_out
+        if self._reported is None or not (left_out or self._files.unique):
+            return ()
+        changed = self._last_changed | self._last_changed_early
+        return [path for path in changed if path in left_out or path in self._files.unique]
+
+    def lacking(self, paths: Sequence[str]) -> list[str]:
+        """Return those of the paths that the main worker has changed, and this worker hasn't."""
+        if self._is_main or self._of_main.isdisjoint(paths):
+            return []
+        self._scan(is_limited=False)  # a quick scan finds a write through `.data` in another step on each worker
+        return [path for path in paths if path in self._of_main]
+
+    def carry(self, unique: Sequence[str], *, among: Sequence[str]) -> None:
+        """Put the large values at the `unique` paths into files from now on, and not the others `among` the compared.
+
+        The next `report` has these values.
+        """
+        kinds = {*map(without_numbers, unique)}
+        self._files.unique.discard(path for path in among if without_numbers(path) not in kinds)
+        self._files.add_unique(unique, self._watch.owners.values() if self._is_main else ())
+        if self._is_main and self._files.has_work:
+            self._scan()
+            self._make_report()
+
+    # -- new workers and checkpoints -----------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
         """Return the variables that only the main worker has changed, encoded for the `load` of a new worker.
@@ -302,11 +384,13 @@ class MainValues:
         With them come the paths among them that this worker hasn't set anew since.
         """
         values = self._outbox.committed
-        if not values.paths:
+        if not (values.paths or values.left_out):
             return {}
         if not self._is_main and self._of_main:
             self._scan()
-        return {"values": torch.frombuffer(bytearray(values.encode()), dtype=torch.uint8), "paths": [*self._of_main]}
+        shared = [path for path in values.left_out if path not in self._files.unique] if self._is_main else ()
+        paths = [*self._of_main.difference(shared)]
+        return {"values": as_tensor(values.encode()), "paths": paths, "is_of_main": self._is_main}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Take over what a survivor's `state` knows of the main worker's variables, in a new worker after its replay.
@@ -321,6 +405,7 @@ class MainValues:
             self._scan()
         if state:
             self._outbox.committed.apply(data_of(with_secrets(state["values"])))
+            value_files.adopt(state.get("files"))
         self._of_main = {*state.get("paths", ())}
         self._changed = set()
         self._changed_early = set()
@@ -366,7 +451,7 @@ class OnDevice:
 
     @property
     def paths(self) -> set[str]:
-        return {path for changes in self._changes_in_reads for path in changes}
+        return {path for changes in (*self._changes_in_reads, *self._changes) for path in changes}
 
     def add(self, copies: Iterable[DeviceCopy]) -> None:
         self._copies += copies
@@ -419,5 +504,15 @@ class OnDevice:
 
 
 def for_checkpoint(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a result of `MainValues.state` without secrets; `MainValues.load` takes that, too."""
-    return {**state, "values": without_secrets(state["values"])} if state else {}
+    """Return a result of `MainValues.state` without secrets, and with its files; `MainValues.load` takes that, too.
+
+    The main worker's own checkpoint has the large values among its variables.
+    """
+    if not state:
+        return {}
+    records = values_of(data_of(state["values"])).records
+    large = {path for path in state["paths"] if path in records and value_files.is_in_file(records[path])}
+    stored = {**state, "values": without_secrets(state["values"])}
+    if state.get("is_of_main"):
+        return stored | {"paths": [path for path in state["paths"] if path not in large]}
+    return stored | {"files": value_files.files_of(map(records.__getitem__, large))}

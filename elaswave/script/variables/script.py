@@ -7,15 +7,15 @@ from typing import Any
 
 import torch
 
-from elaswave.base.log import worker_log
 from elaswave.base.user_code import module_of
 from elaswave.communicator.group import Group
 from elaswave.config import Elasticity, ScriptState
 from elaswave.run.events import Recorder
 from elaswave.script.kept import KeptObjects, KeptValues
 from elaswave.script.variables import objects
-from elaswave.script.variables.changes import Changes, format_paths
+from elaswave.script.variables.changes import Changes
 from elaswave.script.variables.iterators import position_of
+from elaswave.script.variables.large_values import LargeValues
 from elaswave.script.variables.losses import Losses
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.objects import (
@@ -66,6 +66,7 @@ class Script:
         self.main_values = MainValues(self.roots, self.kept_ids, changes.lost.update)
         self.may_lose = settings.may_lose
         self.losses = Losses(changes.lost, self.may_lose)
+        self.large_values = LargeValues(self.main_values, lambda: changes.read(self.roots(), self.kept_ids()))
         self.is_batchwise = False
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
@@ -297,6 +298,7 @@ class Script:
         self.undo_of_step = None
         if is_offered_again and undo is not None:
             self._restore_snapshot(undo)
+            self.main_values.learn_of_task({})  # the step's tasks come again
             self.changes.lost.update(undo.too_large(), undo.changed_library_objects())
 
     def find_iterators(self) -> None:
@@ -335,6 +337,7 @@ class Script:
 
         Within a step, that happens only when the step's code has run.
         """
+        self.main_values.learn_of_task({})
         if self.undo_of_step is not None:
             self.undo_of_step = undo
         elif undo is not None:
@@ -420,7 +423,7 @@ class Script:
             return
         access = migrate.Access(objects.attributes_of, objects.set_attribute, objects.set_entries)
         if (lacking := migrate.restore_variables(stored, self.roots(), access)) and tells:
-            worker_log.warning(f"the resumed run lacks what the script had changed of {format_paths(lacking)}")
+            self.changes.lost.update(lacking)
 
 
 def _may_have_unsaved_values(kept: Any) -> bool:

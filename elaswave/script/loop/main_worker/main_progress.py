@@ -17,6 +17,7 @@ FORWARD_TAG = 0x5A0C  # the same to a neighbour, which passes it on
 REACHED_TAG = 0x5A08  # from the main worker: nobody need wait before this position
 JOINT_TAG = 0x5A0A  # its position, and the number of the joint task that it begins there
 HEARTBEAT_TAG = 0x5A0D  # the sender waits, too, and will pass the answer on
+VALUES_TAG = 0x5A10  # before a `REACHED_TAG`: that position, and what the main worker has changed of its variables
 ANSWER_TAGS = (JOINT_TAG, REACHED_TAG)  # in this order, so that nobody is released past a joint task
 
 SILENCE_S = 20.0

@@ -6,9 +6,9 @@ barrier, a place that all workers pass, such as a step, an evaluation, or the en
 fails before, the first survivor is told "yes", or lets a successor do the task: see `succession`, and
 `main_restart` if none comes.
 
-The main worker never waits for this. It tells the others how far it is, and answers those that it would keep waiting
-while it waits for them. So a script in which only some workers ask, or pass a barrier, can't deadlock.
-`main_progress` carries these questions and answers.
+The main worker never waits for this. It tells the others how far it is and what it has changed, and answers those that
+it would keep waiting while it waits for them. So a script in which only some workers ask, or pass a barrier, can't
+deadlock. `main_progress` carries these questions and answers.
 
 If its task needs the others, as it does for the weights of a sharded model, those that wait take part: `JointTask`.
 
@@ -18,6 +18,7 @@ the main worker has written. The wait ends after half of `elasticity.collective_
 """
 
 import itertools
+import json
 import os
 import struct
 import sys
@@ -27,11 +28,13 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.mesh import POLL_MAX_S
+from elaswave.communicator.reports import read_row
 from elaswave.core.ending import note_left_out
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.replacements import make_room_if_chosen
@@ -44,6 +47,7 @@ from elaswave.script.loop.main_worker.handover import Answer
 from elaswave.script.loop.main_worker.main_progress import (
     JOINT_TAG,
     REACHED_TAG,
+    VALUES_TAG,
     Announcer,
     Route,
     Wait,
@@ -60,6 +64,7 @@ from elaswave.script.replay.scalar_reads import call_site_of
 # barriers passed in it. As bytes, positions compare like numbers.
 SECTION = struct.Struct(">QQQ")  # training of the script, agreements that the workers have passed, meetings before it
 BARRIERS = struct.Struct(">Q")
+POSITION_BYTES = SECTION.size + BARRIERS.size
 
 PATIENCE_SHARE = 0.5
 """Longest wait for the main worker, as a share of `collective_timeout_s`, after which it gives up on this one."""
@@ -218,6 +223,16 @@ class MainTasks:
                 self._wait_after_training(membership, position)
             elif (loop := self._loop()) is not None and (do_all_wait or _is_next_in_line(loop)):
                 self._wait_in_training(loop, position)
+        if (loop := self._loop()) is not None and not loop.is_main and _has_one_copy_of_values(loop):
+            loop.script.main_values.learn_of_task(self._changes_of_task(loop.member.communicator))
+
+    def _changes_of_task(self, communicator: Communicator) -> Any:
+        """Return the main worker's `report_task` for the last claim; None unless it has told that it is past that."""
+        reached = communicator.newest_note(REACHED_TAG)
+        if reached <= self._last_claim_position or len(reached) != POSITION_BYTES:  # a longer one only ends the wait
+            return None
+        note = communicator.newest_note(VALUES_TAG)
+        return read_row(note[POSITION_BYTES:]) if note[:POSITION_BYTES] > self._last_claim_position else {}
 
     # -- tasks for which the main worker needs the others ---------------------------------------------------------
 
@@ -374,10 +389,11 @@ class MainTasks:
 
     # -- barriers ------------------------------------------------------------------------------------------------
 
-    def end_tasks(self) -> None:
+    def end_tasks(self, *, ends_step: bool = False) -> None:
         """Record, without blocking, that this worker has reached a place of the script that all workers pass.
 
         The main worker's `if is_main:` work before that place is done, so it notifies the workers that wait for it.
+        The one that would take over gets what that work has changed. `ends_step`: the workers meet next.
         """
         before = self._position()
         if before is None:
@@ -394,6 +410,9 @@ class MainTasks:
             assert loop is not None
             communicator = loop.member.communicator
             waiting = [] if not loop.is_main else [*communicator.links] if self._do_all_wait else _in_line(loop)[:1]
+            is_followed = waiting and _in_line(loop) and _has_one_copy_of_values(loop)
+            if is_followed and (changes := loop.script.main_values.report_task(ends_step=ends_step)):
+                communicator.send_note(_in_line(loop)[0], VALUES_TAG, reached + json.dumps(changes).encode())
         if waiting:
             self._announcer.announce(communicator, waiting, REACHED_TAG, reached)
 
@@ -565,6 +584,11 @@ class MainTasks:
 def _in_line(loop: CheckedLoop) -> list[str]:
     """Return those of the first two workers that aren't the main one. The first of them would take over."""
     return [worker_id for worker_id in loop.workers.ids[:2] if worker_id != loop.status.main_id]
+
+
+def _has_one_copy_of_values(loop: CheckedLoop) -> bool:
+    """Return whether only `MainValues` carries the main worker's variables; a rank's replacement repeats its lines."""
+    return not (loop.ranks.are_several or loop.ranks.sharded.size)
 
 
 def _is_next_in_line(loop: CheckedLoop) -> bool:

@@ -38,6 +38,7 @@ class BoundaryReport(NamedTuple):
     awaits_main: Any
     lacks_values: Any
     main_values: Any
+    large_values: Any
     lost: Any
     ranks: Any
 
@@ -230,12 +231,15 @@ class Boundaries:
         """
         loop = self._loop
         workers = self._workers
-        activity += f" after step {self._member.step}"
+        topic = f"{activity} after step {self._member.step}"
         if workers.loop_index:
-            activity += f" in training loop {workers.loop_index + 1}"
+            topic += f" in training loop {workers.loop_index + 1}"
         # In a repeated step, the variables are put forward after that step.
         has_own_values = self._status.is_between_steps and not loop.status.is_recomputing
-        changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
+        of_main = loop.script.main_values
+        changed_values = {} if loop.status.is_recomputing else of_main.report(is_last=self._member.client.is_leaving)
+        if is_main := loop.status.main_id == workers.own_id:
+            of_main.note_unreported()
         awaits_main = main_tasks.awaits_successor(loop)
         needs_ranks = awaits_main or loop.ranks.sharded.size
         is_hurried = loop.engine.is_repeating_step and not needs_ranks
@@ -247,21 +251,24 @@ class Boundaries:
             awaits_main=awaits_main,
             lacks_values=self.admission.lacks_values,
             ranks=loop.ranks.report_at_boundary(has_own_values=has_own_values),
-            main_values=loop.status.main_id == workers.own_id and changed_values,
+            main_values=is_main and changed_values,
+            large_values=self._large_values() if has_own_values and len(workers.ids) > 1 else [],
             lost=loop.script.losses.report(),
         )
-        reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
+        reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, topic)).rows
         of_all = BoundaryReport._make(zip(*reports, strict=True))
         has_evaluated = loop.ranks.learn(of_all.ranks)
         self._awaits_main = any(of_all.awaits_main)
         values_of_main = of_all.main_values[workers.ids.index(loop.status.main_id)]
-        loop.script.main_values.learn(values_of_main)
+        of_main.learn(values_of_main)
         if any(of_all.lacks_values):
             self.admission.pass_values(of_all.lacks_values)
             self.admission.lacks_values = False
         loop.script.losses.review(of_all.lost)
         if has_own_values:
             loop.ranks.review(of_all.ranks)
+        if loop.script.large_values.review(of_all.large_values, partial(workers.gather, "compares large variables")):
+            return self._exchange_reports(activity)
         loop.checks.rechecks.is_hurried = any(of_all.is_hurried)
         if loop.checks.rechecks.is_hurried:
             self._member.agree_on_epoch(self._member.entered_epoch)
@@ -277,6 +284,10 @@ class Boundaries:
             loop.ranks.before_inspection()
             loop.replayed.inspector.inspect()
         return are_all_ready
+
+    def _large_values(self) -> list[list[str]]:
+        ranks = self._loop.ranks
+        return self._loop.script.large_values.report(has_ranks=bool(ranks.are_several or ranks.sharded.size))
 
     @property
     def _has_new_members(self) -> bool:

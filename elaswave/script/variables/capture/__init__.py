@@ -2,5 +2,5 @@
 
 A tree of `nodes` mirrors the variables: `holders` for what has parts, `leaves` for tensors, generators and sets.
 `unchanged_subtree` compares whole branches at once, and `watch` scans the tree. Its changes wait in an `outbox`, and
-travel as `records`, which `restore` sets in another process.
+travel as `records`, which `restore` sets in another process. Those of large arrays name `value_files`.
 """

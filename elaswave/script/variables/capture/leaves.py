@@ -118,7 +118,7 @@ class Array(Node):
 
     def _is_due(self, scan: Scan) -> bool:
         """Return whether this scan compares the tensor's bytes, to find writes that its version counter misses."""
-        if self.is_sampled and not self.has_outlasted_step(scan):
+        if self.is_sampled and not self.has_outlasted_step(scan) and self.path not in scan.unique:
             return False
         if self.parent.hides_changes or self.is_far or scan.is_in_turn or not scan.is_limited:
             return True
@@ -166,20 +166,35 @@ class Array(Node):
     def _report(self, thing: Any, scan: Scan) -> None:
         """Add the array with its bytes to the scan's changes, so that another process can restore it.
 
-        It is left out if it is too large or can't be read. A large one that lasts beyond a step isn't watched any more.
+        It is left out if it is too large or can't be read, unless it goes to a file. A large one that lasts beyond a
+        step isn't watched any more, except by a selective watch, which must know who has changed it last.
         """
         self.probe = None
         self.content = None
         self.is_reported = True
-        self.is_sampled = thing.nbytes > VALUE_BYTES_MAX
-        if not self.is_sampled and is_readable(thing):
+        is_unique = self.path in scan.unique and is_readable(thing)
+        self.is_sampled = is_unique or thing.nbytes > VALUE_BYTES_MAX
+        if self.is_sampled and (is_unique or self.hides_changes) and _is_on_host(thing):
+            self._compare(thing, scan)  # notes the sample, so that the very next change shows
+        if is_unique:
+            self.report_as_file(scan)
+        elif not self.is_sampled and is_readable(thing):
             scan.work.amount += thing.nbytes // BYTES_PER_WORK
             self.head = _head_of_array(thing)
             self.report(scan, Change(self.address, self.is_lasting, self.head, data=self._read(thing, scan)))
-        elif self.is_sampled and self.is_lasting and self.has_outlasted_step(scan):
+        elif self.is_sampled and self.is_lasting and self.has_outlasted_step(scan) and not scan.splits_dicts:
             self.give_up(scan)
         else:
             self.leave_out(scan)
+
+    def report_as_file(self, scan: Scan, name: str = "") -> None:
+        if self.is_given_up:
+            self.is_given_up = False
+            self.parent.wake()
+        super().report_as_file(scan, name)
+
+    def head_in_file(self) -> str:
+        return "[]" if (array := self.reference()) is None else _head_of_array(array)
 
     def _read(self, part: Any, scan: Scan) -> bytes | Staged:
         """Remember and return an array's bytes; for a GPU tensor, a `Staged` placeholder that a later copy fills."""
@@ -243,6 +258,11 @@ def _head_of_tensor(dtype: torch.dtype, *form: Any) -> str:
 
 def _data_of(array: Any) -> bytes:
     return array.tobytes() if type(array) is np.ndarray else data_of(array)
+
+
+def data_of_array(array: Any) -> bytes:
+    """Return an array's bytes, wherever it lies; this waits for its device."""
+    return _data_of(array if _is_on_host(array) else array.detach().cpu())
 
 
 class Generator(Node):

@@ -1,13 +1,15 @@
 """The nodes of the tree that mirrors the script's variables, and one scan of it. No node keeps its object alive."""
 
+import re
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import torch
 
-from elaswave.script.variables.capture.records import Change, Staged
+from elaswave.script.variables.capture.records import FILE_HEAD, Change, Staged
 
 BASELINE = 0  # the number of the first scan
 LASTING_SCANS = 8  # an object that is older has outlasted a step
@@ -31,6 +33,39 @@ class NewPart(NamedTuple):
     work: Work | None = None
 
 
+@lru_cache(maxsize=4_096)
+def without_numbers(path: str) -> str:
+    """Return a path without its digits, which is the same for all entries of a list, and all layers of a model."""
+    return re.sub(r"\d+", "", path)
+
+
+class Unique:
+    """The paths of the large values that no other worker has, whatever the numbers in these paths are."""
+
+    def __init__(self) -> None:
+        self._kinds = set[str]()
+
+    def __bool__(self) -> bool:
+        return bool(self._kinds)
+
+    def __contains__(self, path: str) -> bool:
+        return bool(self._kinds) and without_numbers(path) in self._kinds
+
+    def update(self, paths: Iterable[str]) -> None:
+        self._kinds.update(map(without_numbers, paths))
+
+    def discard(self, paths: Iterable[str]) -> None:
+        self._kinds.difference_update(map(without_numbers, paths))
+
+    def has_part_of(self, path: str) -> bool:
+        """Return whether the object at a path is, or holds, one of these values."""
+        holder = without_numbers(path) if self._kinds else ""
+        return any(f"{kind}.".startswith((f"{holder}.", f"{holder}[")) for kind in self._kinds)
+
+
+NO_PATHS = Unique()
+
+
 class Scan:
     """One pass over the tree of the script's variables, with the changes that it finds.
 
@@ -40,6 +75,7 @@ class Scan:
         is_limited: whether the scan saves time. Otherwise it compares everything, and leaves out only what is too
             large.
         splits_dicts: whether a simple value in a short dict is also reported by its own path.
+        unique: the paths whose arrays are reported without their bytes, as these go to files.
         activity: a count of all that the scan finds.
     """
 
@@ -60,6 +96,7 @@ class Scan:
         self._kept = kept
         self.is_limited = is_limited
         self.splits_dicts = splits_dicts
+        self.unique = NO_PATHS
         self.changes: dict[str, Change | None] = {}
         self.nodes: dict[str, Node] = {}  # of the changes
         self.too_large: dict[str, bool] = {}
@@ -153,6 +190,13 @@ class Node:
     def report(self, scan: Scan, change: Change) -> None:
         scan.set(self.path, change)
         scan.nodes[self.path] = self
+
+    def report_as_file(self, scan: Scan, name: str = "") -> None:
+        """Report that the value is in the file of this name; without a name, that it has changed, and is in none."""
+        self.report(scan, Change(self.address, self.is_lasting, f'{FILE_HEAD},"{name}",{self.head_in_file()}]'))
+
+    def head_in_file(self) -> str:
+        return "[]"
 
     def has_outlasted_step(self, scan: Scan) -> bool:
         """Return whether the object has lived longer than a training step, judged by the number of scans since."""

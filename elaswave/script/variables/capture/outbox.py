@@ -18,6 +18,7 @@ from elaswave.script.variables.capture.records import (
     RankValues,
     Staged,
 )
+from elaswave.script.variables.capture.value_files import ValueFiles
 
 
 class Outbox:
@@ -27,6 +28,7 @@ class Outbox:
         committed: the values that the other workers have.
         pending: by path, the changes since then; None for a path that has no value any more.
         left_out: paths of changed values that are too large, and whether each is lasting.
+        files: writes those of them that no other worker has.
     """
 
     def __init__(self) -> None:
@@ -34,6 +36,7 @@ class Outbox:
         self.committed = RankValues()
         self.pending: dict[str, Change | None] = {}
         self.left_out: dict[str, bool] = {}
+        self.files = ValueFiles()
         self._copies: list[DeviceCopy] = []
         self._growth_max = 0  # an upper bound on the bytes that the pending changes add to the committed values
         self._commits = 0
@@ -44,6 +47,7 @@ class Outbox:
 
     def take(self, scan: Scan) -> None:
         """Queue a scan's changed variables for the other workers; beyond the size limits, omit the largest."""
+        self.files.take(scan, self._commits)
         self._growth_max += limit_changes(scan)
         self.add(scan.changes, scan.too_large)
         if self.committed.size + self._growth_max > TOTAL_BYTES_MAX and self._is_full():

@@ -28,6 +28,7 @@ PATH_BYTES_MAX = 1_000  # by which a path is longer than its address at most
 PAGE = 256  # entries with one digest
 UNKNOWN = '["unknown"]'  # the text of a value that can't be restored
 CONTENTS = "*"  # in place of an attribute's name: all that an object holds, if that has changed and isn't copied
+FILE_HEAD = '["file"'  # begins the head of an array whose bytes are in a file; its name and the array's head follow
 PART = ""  # in place of an entry's text: it is an object, with a record of its own if it has changed
 
 _ENCODER = json.JSONEncoder(separators=(",", ":"), check_circular=False)

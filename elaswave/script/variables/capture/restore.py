@@ -17,6 +17,7 @@ from elaswave.base import heap
 from elaswave.base.lazy_imports import module_named
 from elaswave.errors import ElasWaveError
 from elaswave.script.variables import objects
+from elaswave.script.variables.capture import value_files
 from elaswave.script.variables.capture.leaves import Array
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, name_of_class
 from elaswave.script.variables.capture.records import PART, RankValues, Record, text_of, value_of
@@ -178,13 +179,17 @@ class Restoration:
             if (target := self._target(_address(details[0]))) is MISSING:
                 raise NotRestorableError
             return target
+        data = record.data
+        if kind == "file":
+            data = value_files.read(details[0])
+            kind, *details = details[1]
         is_reusable = record.is_lasting and self._can_overwrite(present, record)
         is_same_class = [*name_of_class(type(present))] == details[:2]
         match kind:
             case "array":
-                thing = _array(details, record.data, present if is_reusable else None)
+                thing = _array(details, data, present if is_reusable else None)
             case "tensor":
-                thing = _tensor(details, record.data, present if is_reusable else None, self._device)
+                thing = _tensor(details, data, present if is_reusable else None, self._device)
             case "generator":
                 thing = _generator(
                     details, record.data, present if is_reusable and is_same_class else None, self._device

@@ -20,7 +20,18 @@ from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, ContainerNode
 from elaswave.script.variables.capture.leaves import Array, Generator, Members, Uncopied, is_readable
-from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Alias, NewPart, Node, Scan, TreePosition, Work
+from elaswave.script.variables.capture.nodes import (
+    BASELINE,
+    MISSING,
+    NO_PATHS,
+    Alias,
+    NewPart,
+    Node,
+    Scan,
+    TreePosition,
+    Unique,
+    Work,
+)
 from elaswave.script.variables.capture.records import Record
 from elaswave.script.variables.library_objects import (
     Role,
@@ -59,15 +70,17 @@ class Watch:
     Args:
         is_selective: the caller takes only some changes. Each value in a short dict then has a record of its own, too,
             and no path refers to a passing object that an earlier scan has reported.
+        unique: see `Scan`.
 
     Attributes:
         kept: ids of the objects whose contents new workers get with the state.
     """
 
-    def __init__(self, *, is_selective: bool = False) -> None:
+    def __init__(self, *, is_selective: bool = False, unique: Unique = NO_PATHS) -> None:
         """Start an empty mirror of the objects that the script can reach, with which later scans find changes."""
         self.kept: Collection[int] = ()
         self._is_selective = is_selective
+        self._unique = unique
         self._scans = 0
         self._roots: dict[str, ContainerNode] = {}
         self._root_things: Roots = {}  # during a scan
@@ -87,6 +100,7 @@ class Watch:
         compared in full, too. `old_roots` names new roots whose present values don't count as changes.
         """
         scan = Scan(self._scans, self.owners, self.kept, is_limited=is_limited, splits_dicts=self._is_selective)
+        scan.unique = self._unique
         self._scans += 1
         self._root_things = roots
         for name in [name for name, node in self._roots.items() if not node.watches(roots.get(name, MISSING))]:
@@ -263,6 +277,7 @@ class Watch:
             and not is_baseline
             and scan.is_limited
             and _costs_too_much(part, scan)
+            and not scan.unique.has_part_of(place.path)
         ):
             skipped = holder.children[step] = Node(place, thing, born)
             skipped.leave_out(scan)
