@@ -20,6 +20,7 @@ from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.loop.checked import CheckedLoop
 from elaswave.script.loop.checkpoints.saver import has_kept_models
 from elaswave.script.loop.kind import Driver
+from elaswave.script.variables.capture import value_files
 from elaswave.script.variables.capture.records import as_bytes, as_tensor, values_of
 from elaswave.script.variables.changes import format_paths, within
 from elaswave.script.variables.losses import ALL, LACKED, refuse
@@ -41,6 +42,7 @@ INHERITED = (
     "lacks_variables",
     "of_main",
     "written",
+    "lost",
 )
 """The entries of a checkpoint that describe the script; older checkpoints lack some. `next_step` is a file of its own,
 see `verification`."""
@@ -170,6 +172,7 @@ def inherit_script_state(loop: CheckedLoop, checkpoint: Mapping[str, Any]) -> No
     inherited = {name: checkpoint.get(name) for name in INHERITED}
     if of_ranks := migrate.variables_by_rank(checkpoint, _variables_within):
         inherited["ranks"] = loop.status.kind.world_size, of_ranks
+    value_files.adopt(checkpoint.get("value_files"))
     loop.checkpointing.inherited_script_state = inherited
     loop.script.changes.skipped_paths.update(inherited["skipped_paths"] or ())
     loop.replayed.verification.reference = inherited["next_step"]
@@ -201,6 +204,7 @@ def restore_script_state(loop: CheckedLoop) -> None:
         worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
     if inherited.get("lacks_variables"):
         refuse(LACKED, [ALL], loop.script.may_lose)
+    loop.script.changes.lost.update(inherited.get("lost") or ())
     if values := inherited.get("values"):
         with loop.engine.restoring_variables():
             loop.script.restore(values, tells=loop.is_main)
