@@ -29,7 +29,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.core.ending import note_left_out
 from elaswave.errors import NotElastic
 from elaswave.integrations.accelerate import checkpoints, loaders, split_batches
 from elaswave.integrations.accelerate.shares import DispatchedShare, RankShare
@@ -408,7 +407,7 @@ class Accelerator(accelerate.Accelerator):
             yield folder
             if any(folder.iterdir()) and not launched.world.is_repeating:
                 if launched.world.barriers.count != barriers_before:
-                    note_left_out(UNSHARED_FILES)
+                    role.note_wrong_result(UNSHARED_FILES)
                 checkpointing.confirm_owner(self.__job)
                 checkpoints.add_files(folder, final)
 

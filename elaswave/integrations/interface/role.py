@@ -9,6 +9,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
 from elaswave.base.log import Notices, log
+from elaswave.core.ending import note_left_out
 from elaswave.core.interim import interim_membership
 from elaswave.integrations.ranks.ranks import supply_ranks
 from elaswave.job import Job
@@ -155,6 +156,10 @@ class Role:
         """Warn once, on the main worker."""
         if self._notices.is_due(text) and self.is_main():
             self._notices.tell(text, text)
+
+    def note_wrong_result(self, text: str) -> None:
+        """Tell of a result that may be wrong, on any worker, and let the job finish with the status 1."""
+        note_left_out(text)
 
     def _set_is_main(self, is_main: bool) -> None:
         """Record the role, and call the takeover callback if this worker has just become the main one."""

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from elaswave.errors import LaunchError, NotElastic
+from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.places import ImitatedRank
@@ -24,7 +25,6 @@ from elaswave.integrations.lightning.logs import update_role
 from elaswave.integrations.lightning.package import _set_sampler_epoch
 from elaswave.integrations.lightning.validation import is_divided, loader_of_rank
 from elaswave.integrations.trainer.attributes import shadowed
-from elaswave.launch.worker.status import this_worker
 from elaswave.script.variables.undo import Undo
 from elaswave.state import state_copies, states
 
@@ -166,7 +166,7 @@ class Validation:
             _check_same_weights(self._first_weights)
         if rank == 0 and not role.is_main():
             self.meet_successor()
-        may_differ = rank != self.rounds.own_rank and this_worker.knows_rank
+        may_differ = rank != self.rounds.own_rank and launched.unedited_script  # others read as a single process
         if may_differ and not all(map(is_divided, self._evaluation_loop._combined_loader.flattened)):
             world.collectives.note_inexact(UNDIVIDED)
 

@@ -372,6 +372,7 @@ class FrameworkRanks(WaitingRanks):
         return {
             "values": values,
             "ranks": [self.size or self.sharded.size, by_rank],
+            "value_files": snapshots.stored_files(),
             "of_first_rank": [] if snapshots.for_checkpoint else sorted(snapshots.differing),
         }
 

@@ -185,7 +185,7 @@ def test_any_other_loop_is_refused_with_its_line(form, two_workers, tmp_path, mo
 
 
 @pytest.mark.parametrize("form", ["zip", "a count in the body"])
-def test_a_resumed_run_goes_on_and_is_told_once(form, two_workers, tmp_path, capsys):
+def test_so_it_is_in_a_resumed_run(form, two_workers, tmp_path, monkeypatch):
     accelerator = two_workers()
 
     def resume():
@@ -193,8 +193,10 @@ def test_a_resumed_run_goes_on_and_is_told_once(form, two_workers, tmp_path, cap
         accelerator.load_state(tmp_path / "state")
 
     loop, cause = UNSAFE[form]
-    run(accelerator, 1, loop.replace("range(3)", "range(4)"), tmp_path / "script.py", resume)
-    assert capsys.readouterr().err.count(cause) == 1
+    with pytest.raises(ConfigError, match=re.escape(cause)) as refusal:
+        run(accelerator, 1, loop.replace("range(3)", "range(4)"), tmp_path / "script.py", resume)
+    monkeypatch.setattr(sys, "last_exc", refusal.value, raising=False)
+    accelerator.end_training()
 
 
 def test_fabric_passes_its_batches_on_and_refuses_the_same_loops(monkeypatch):
