@@ -121,8 +121,8 @@ class PipelineCalls:
             model: the handle that `pipeline` returned.
             groups: if `make` is a function: (name, shape) of a parameter -> options of its group, or None to freeze it.
                 By default only matrices have weight decay.
-            schedule: the optimizer's scheduler, or a function optimizer -> scheduler; the job steps it. Without one,
-                rates are constant unless the config sets a schedule. For a list of optimizers, a list of these.
+            schedule: the optimizer's scheduler, or a function optimizer -> scheduler, which the job steps after every
+                step. Leave it out to set rates or step a scheduler yourself. For a list of optimizers, a list of these.
 
         Raises:
             ConfigError: it can't step each weight alone, or needs squared gradients that this job cannot give.
@@ -132,8 +132,7 @@ class PipelineCalls:
             sharded = job.shard(lambda groups: torch.optim.AdamW(groups, lr=1e-3), pipeline)
         """
         engine = self._layers_to_train("job.shard", needs_model=True)
-        for given in (make, schedule):
-            self._given += given if isinstance(given, list | tuple) else [given]
+        self._given += make if isinstance(make, list | tuple) else [make]
         return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
 
     def attempts(self) -> Iterator[Attempt]:
@@ -154,7 +153,10 @@ class PipelineCalls:
                     sharded.step()
         """
         engine = self._layers_to_train("job.attempts", needs_model=True)
-        return offer_steps(self.member, self._attempt_maker(engine))
+        make_attempt = self._attempt_maker(engine)
+        if isinstance(handle := engine.optimizer, OptimizerHandle) and handle.of_script is not None:
+            make_attempt = handle.of_script.preparing(make_attempt)
+        return offer_steps(self.member, make_attempt)
 
     def _attempt_maker(self, engine: PipelineEngine) -> Callable[[], Attempt]:
         return lambda: Attempt(engine)

@@ -1,11 +1,11 @@
 """The optimizer that a script with pipeline parallelism holds, and how its update rule follows from the script's."""
 
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from elaswave.base.log import log
 from elaswave.config import Config
@@ -14,21 +14,19 @@ from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import finish_step
 from elaswave.engines.pipeline.build import (
     ConfiguredOptimizer,
-    Schedule,
     WarmupCosine,
     check_squares,
     configured_groups,
     is_scheduler,
     schedule_for_script_optimizer,
-    scheduler_copier,
 )
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import ModelHandle
 from elaswave.engines.pipeline.models.corrections import resumed_manifest
 from elaswave.engines.pipeline.scheduled_options import STEPS_KEPT, ScheduledOptions
-from elaswave.engines.pipeline.script_optimizer import FixedOptions, ScriptOptimizer
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.state.zero import schema
+from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import (
     ChooseOptions,
     Groups,
@@ -36,12 +34,11 @@ from elaswave.state.zero.schema import (
     Options,
     Schema,
     UpdateRule,
-    maker_of,
     options_of,
     tiny_optimizer,
 )
-lazy from elaswave.state.zero.combined import combined
-lazy from elaswave.state.zero.wholes import groups_with_read_attributes, rule_by_group
+lazy from elaswave.engines.pipeline.script_optimizers import ScriptOptimizers
+lazy from elaswave.state.zero.wholes import rule_by_group
 
 COMPARED_STEPS = (1, 2, 3, 5, 10, 20, 50)
 """Steps whose options are compared between members; in a short run also the last one."""
@@ -89,20 +86,16 @@ class OptimizerHandle:
         engine.readers = frozenset(reader for reader, is_there in has_part.items() if is_there)
         if given and groups is not None:
             raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
-        self._of_script: list[tuple[ScriptOptimizer, UpdateRule]] = []
-        for optimizer, its_schedule in given:
-            its_groups = groups_of_optimizer(optimizer, model)
-            watched = ScriptOptimizer(optimizer, its_schedule if is_scheduler(its_schedule) else None)
-            its_schedule = _schedule_given(optimizer, its_schedule)
-            self._of_script.append((watched, self._rule(maker_of(optimizer), its_groups, its_schedule, len(given) > 1)))
-        if len(given) > 1:
-            self.rule = combined([rule for _, rule in self._of_script], table.parameters)
-        elif given:
-            ((_, self.rule),) = self._of_script
-        elif groups is not None:
-            self.rule = self._rule(make, schema.groups_by_choice(table.parameters, groups), schedule)
+        self.of_script = None if is_configured else ScriptOptimizers(engine, self._rule, self.schedules)
+        if self.of_script is not None and given:
+            self.rule = self.of_script.adopt(given)
         else:
-            self.rule = self._rule(make, configured_groups(config.optimizer, table, make), schedule)
+            if groups is None:
+                its_groups = configured_groups(config.optimizer, table, make)
+            else:
+                its_groups = schema.groups_by_choice(table.parameters, groups)
+            self.rule = self._rule(make, its_groups, schedule)
+            self.rule = self.rule if self.of_script is None else self.of_script.adopt_made(self.rule)
         tiny = tiny_optimizer(self.rule.make, self.rule.groups)
         options = {(name, text_of(value)) for group in self.rule.groups.options for name, value in group.items()}
         options |= {(name, text_of(value)) for name, value in tiny.defaults.items()}
@@ -119,8 +112,11 @@ class OptimizerHandle:
         self._settings = self._describe_settings()
         engine.optimizer = self
 
-    def _rule(self, make: MakeOptimizer, groups: Groups, schedule: Any, is_one_of_several: bool = False) -> UpdateRule:
-        """Try an optimizer out, and return its rule: with one schema for all groups if it is elementwise."""
+    def _rule(self, make: MakeOptimizer, groups: Groups, schedule: Any, whole: set[int] | None = None) -> UpdateRule:
+        """Try an optimizer out, and return its rule: with one schema for all groups if it is elementwise.
+
+        Given the groups that are known to need `whole` weights, even none, each group gets a schema of its own.
+        """
         member = self._engine.member
         if is_scheduler(schedule):
             why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
@@ -132,10 +128,9 @@ class OptimizerHandle:
             elementwise, state_schema = make, None
         if elementwise is not make and member.starts_as_main:  # a fused optimizer was replaced
             log.info("the optimizer runs with fused=False, as fused kernels round by an element's place in its shard")
-        if state_schema is None or is_one_of_several or groups.attributes:
+        if state_schema is None or whole is not None:
             parameters = self.model.stage.layers.parameter_table.parameters
-            if state_schema is None or is_one_of_several or groups_with_read_attributes(make, groups, parameters):
-                return rule_by_group(make, groups, parameters, options_for)
+            return rule_by_group(make, groups, parameters, options_for, whole or ())
         options = options_for(elementwise, groups, state_schema)
         return UpdateRule(make=elementwise, groups=groups, schema=state_schema, options=options)
 
@@ -193,14 +188,18 @@ class OptimizerHandle:
         return self.rates(step)[0]
 
     @property
-    def param_groups(self) -> list[Mapping[str, Any]]:
-        """The options of each parameter group in the next step, such as `lr`. Only a schedule can change them."""
-        return [FixedOptions(options) for options in self.rule.options(self._open_step)]
-
-    @property
-    def _open_step(self) -> int:
+    def param_groups(self) -> Sequence[Mapping[str, Any]]:
+        """The parameter groups of all optimizers, as in torch: `step` takes its options, such as `lr`, from them."""
+        if self.of_script is not None:
+            return self.of_script.param_groups
         member = self._engine.member
-        return min(member.step + 1, member.config.training.steps)
+        return [*map(frozendict, self.rule.options(min(member.step + 1, member.config.training.steps)))]
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state and the groups after the last step, as torch's optimizers do. One worker may ask alone."""
+        if self.of_script is None:
+            raise ConfigError("optimizer", "state_dict", "the state of a config's optimizer is in its checkpoints")
+        return self.of_script.state_dict()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Do nothing, for scripts that call this method: every step begins without gradients."""
@@ -213,12 +212,24 @@ class OptimizerHandle:
         Raises:
             PeerLost: a worker has failed before the commit. `with attempt:` catches it, and recovers.
             Damaged: state is corrupted. `with attempt:` restores it from a snapshot.
-            ConfigError: the script has replaced a gradient, or has changed an option of its own optimizer.
+            ConfigError: the script has replaced a gradient, or has changed its optimizer's state or parameters.
         """
         self.model.stand_ins.check_and_withdraw()
-        for optimizer, rule in self._of_script:
-            optimizer.check_options(rule.options(self._open_step))
+        if self.of_script is not None:
+            self.options_digest = self.of_script.take_options()
         finish_step(self._engine.member)
+        if self.of_script is not None:
+            self.of_script.state.show_counters()
+
+    def put_state_into(self, shard: ShardedOptimizer) -> None:
+        """Give a new job's shard the state that the script's optimizers have, if any. Collective."""
+        if self.of_script is not None:
+            self.of_script.state.put_into(shard)
+
+    def hand_back(self) -> None:
+        """Leave the script's optimizers and schedulers as torch would after the last step."""
+        if self.of_script is not None:
+            self.of_script.finish()
 
 
 def _length(config: Config) -> int:
@@ -235,55 +246,5 @@ def _given_optimizers(make: Any, schedule: Any) -> list[tuple[torch.optim.Optimi
     schedules = [*schedule] if isinstance(schedule, list | tuple) else [schedule] * len(given)
     if len(schedules) != len(given):
         raise ConfigError("schedule", text_of(schedule), "give a scheduler or None for each optimizer of the list")
-    return [*zip(given, schedules, strict=True)]
-
-
-def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) -> Groups:
-    """Return the parameter groups of an optimizer that was made for the model's parameters.
-
-    Raises ConfigError if the optimizer has other parameters.
-    """
-    layers = model.stage.layers.whole
-    table = layers.parameter_table
-    index_of: dict[int, int] = {}
-    for number, module in layers.script_modules.modules.items():
-        given = dict(module.named_parameters())
-        index_of |= {id(given[name]): index for name, index in table.of_layer(number) if name in given}
-    parameters = [
-        (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]
-    ]
-    originals = [module for modules in layers.script_modules.originals.values() for module in modules]
-    # Parameters of the script's modules that the job doesn't train are left out.
-    constants = {id(parameter) for module in originals for parameter in module.parameters()} - index_of.keys()
-    parameters = [(number, parameter) for number, parameter in parameters if id(parameter) not in constants]
-    # the optimizer may be of the handle's parameters
-    if any(id(parameter) not in index_of for _, parameter in parameters):
-        index_of |= {id(parameter): index for index, parameter in enumerate(model.parameters())}
-    number_of: dict[str, int | None] = {}
-    attributes: dict[str, Mapping[str, Any]] = {}
-    for number, parameter in parameters:
-        if id(parameter) not in index_of:
-            problem = f"group {number} has a parameter of shape {tuple(parameter.shape)} that the model lacks"
-            remedy = "make the optimizer of parameters of the modules given to job.pipeline, or of what that returned"
-            why = f"{problem}; {remedy}"
-            raise ConfigError("optimizer", type(optimizer).__name__, why)
-        weight = table.parameters[index_of[id(parameter)]].name
-        number_of[weight] = number if parameter.requires_grad else None
-        if plain := {name: value for name, value in vars(parameter).items() if isinstance(value, int | float | str)}:
-            attributes[weight] = plain
-    stored = model.stage.layers.parameter_table.parameters  # with groups of workers, these are slices
-    group_numbers = [number_of.get(parameter.name) for parameter in stored]
-    return replace(schema.make_groups(stored, group_numbers, options_of(optimizer)), attributes=attributes)
-
-
-def _schedule_given(optimizer: torch.optim.Optimizer, schedule: Schedule | None) -> Schedule | None:
-    """Turn the schedule that came with a script's optimizer into a function that makes a scheduler, or None.
-
-    Raises ConfigError if the optimizer has a scheduler that the script did not pass on.
-    """
-    if is_scheduler(schedule):
-        return scheduler_copier(schedule, optimizer)
-    if schedule is None and any("initial_lr" in group for group in optimizer.param_groups):
-        why = "a scheduler was made for this optimizer; give it as schedule=, it is stepped by the job"
-        raise ConfigError("schedule", None, why)
-    return schedule
+    # Only the script has the metric for such a scheduler.
+    return [*zip(given, (None if isinstance(each, ReduceLROnPlateau) else each for each in schedules), strict=True)]

@@ -176,6 +176,7 @@ class OriginChooser:
             shards.optimizer.initialise(
                 _initial_weights(layers, self._member.world(), shards.layout.ranges(shards.index))
             )
+            self._optimizer.put_state_into(shards.optimizer)
         self._compute_with_master_weights(shards, version)
         self._stage.trial_step = version + 1
         return Origin(

@@ -3,14 +3,17 @@
 `handles` and `optimizer_handle` have the objects themselves. They call the engine, so it can't import them.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
+
+from torch import nn
 
 from elaswave.engines.pipeline.build import MicroBatches
 from elaswave.engines.pipeline.data.course import Course
 from elaswave.engines.pipeline.execution.gradient_stand_ins import GradientStandIns
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.scheduled_options import ScheduledOptions
+from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import UpdateRule
 
 
@@ -27,6 +30,8 @@ class RegisteredModel(Protocol):
     def follow(self, course: Course) -> None: ...
 
     def forward_backward(self, micro_batches: Sequence[int]) -> float: ...
+
+    def parameters(self) -> Iterator[nn.Parameter]: ...
 
     def collect(self) -> None: ...
 
@@ -49,3 +54,7 @@ class RegisteredOptimizer(Protocol):
     def rates(self, step: int) -> tuple[float, ...]: ...
 
     def settings(self) -> dict[str, str]: ...
+
+    def put_state_into(self, shard: ShardedOptimizer) -> None: ...
+
+    def hand_back(self) -> None: ...

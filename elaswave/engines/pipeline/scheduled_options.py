@@ -4,11 +4,12 @@ A scheduler of torch can only step on. So its state is noted now and then, and s
 go on from a recent one. Without such a state, it is run from step 1, which gives the same bits.
 """
 
+import copy
 import json
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from types import MethodType
+from types import MethodType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -27,7 +28,11 @@ STEPS_BEHIND_MAX = 4 * STEPS_KEPT  # by which a state that is kept lies before t
 
 
 class ScheduledOptions:
-    """The options that a scheduler gives an optimizer's groups, found by running it on a tiny optimizer."""
+    """The options that a scheduler gives an optimizer's groups, found by running it on a tiny optimizer.
+
+    Attributes:
+        beginning: a digest of the scheduler and the options before the first step.
+    """
 
     def __init__(
         self,
@@ -48,7 +53,7 @@ class ScheduledOptions:
         """
         self._make = make
         self._schedule = schedule
-        self._steps = steps
+        self.steps = steps
         self._excluded_options = excluded_options
         self._job_step = job_step
         self._states = dict[int, State]()  # by step
@@ -59,6 +64,7 @@ class ScheduledOptions:
         if isinstance(total, int) and total + 1 < steps:  # the scheduler doesn't step after the last step
             raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}")
         first_state = self._state()
+        self.beginning = digest_of(first_state)
         tried = self.at(min(steps, STEPS_TRIED))
         self._identity = digest_of([first_state, text_of(tried)])  # a resumed run may have another schedule
 
@@ -75,6 +81,22 @@ class ScheduledOptions:
             self._advance()
             self._recent.append(options_of(self._optimizer, self._excluded_options))
         return self._recent[step - self._step - 1]
+
+    def scheduler_at(self, step: int) -> Any:
+        """Return the scheduler as it is in a step, until the next call."""
+        if step < self._step:
+            self._go_to(self._newest_state(step))
+        self.at(step)
+        return self._scheduler
+
+    def set_scheduler(self, scheduler: Any, step: int) -> None:
+        """Give a scheduler of this schedule the state of a step; the objects in it stay, if all can be read."""
+        source = self.scheduler_at(step)
+        no_groups: Any = SimpleNamespace(param_groups=())
+        state = state_of(no_groups, source, self._twin)
+        if not (state and set_state(no_groups, scheduler, self._twin, state)):
+            in_place_of = {id(self._optimizer): scheduler.optimizer, id(source): scheduler}
+            vars(scheduler).update(copy.deepcopy(vars(source), in_place_of))
 
     def known_step(self, step: int) -> int:
         """Return the step of the state that `state_for` gives, or 0 if there is none."""
@@ -127,7 +149,7 @@ class ScheduledOptions:
             name = getattr(self._schedule, "__name__", "")
             raise ConfigError("schedule", name, f"cannot be made: {error}") from error
         if isinstance(self._scheduler, ReduceLROnPlateau):
-            raise self._refuse("waits for a metric; use one that depends on the step alone, such as CosineAnnealingLR")
+            raise self._refuse("waits for a metric; make it for an optimizer of the script, and step it there")
         self._step = 1
         self._recent = deque([options_of(self._optimizer, self._excluded_options)], maxlen=STEPS_KEPT)
 
@@ -136,7 +158,7 @@ class ScheduledOptions:
         try:
             self._scheduler.step()
         except (TypeError, ValueError) as error:
-            why = f"fails after step {self._step} of training.steps = {self._steps}: {error}"
+            why = f"fails after step {self._step} of training.steps = {self.steps}: {error}"
             raise self._refuse(why) from error
         self._step += 1
         if self._step % STEPS_KEPT == 0:

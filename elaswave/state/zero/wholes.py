@@ -4,7 +4,7 @@ The shards stay flat. `engines.pipeline.whole_steps` brings each such weight to 
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +17,6 @@ from elaswave.errors import ConfigError, NotElastic
 from elaswave.state.zero.combined import sharing_state
 from elaswave.state.zero.muon import Muon
 from elaswave.state.zero.schema import (
-    MASTER,
     Groups,
     MakeOptimizer,
     Options,
@@ -47,6 +46,7 @@ def rule_by_group(
     groups: Groups,
     parameters: Sequence[Parameter],
     options_for: Callable[[MakeOptimizer, Groups, Schema], Callable[[int], Options]],
+    known_whole: Container[int] = (),
 ) -> UpdateRule:
     """Return the rule of an optimizer whose groups each have their own state, and may need whole weights.
 
@@ -54,7 +54,6 @@ def rule_by_group(
     """
     make = unfused(make)
     wholes = _as_wholes(parameters, groups)
-    known_whole = groups_with_read_attributes(make, groups, parameters)
     groups, schema, group_schemas = sharing_state(*_discover_by_group(make, groups, wholes, known_whole), parameters)
     optimizer = tiny_optimizer(make, groups)
     return UpdateRule(
@@ -98,31 +97,8 @@ def _in_batches(optimizer: torch.optim.Optimizer, whole: Whole) -> Iterator[Whol
             yield whole._replace(shape=(last - first, *whole.shape[1:]), spans=batch)
 
 
-def groups_with_read_attributes(make: MakeOptimizer, groups: Groups, parameters: Sequence[Parameter]) -> set[int]:
-    """Return the groups in which a weight's attributes, such as `use_muon`, change its step. Flat parts have none."""
-    wholes = _as_wholes(parameters, groups)
-    cases = {(whole.group, len(whole.shape), tuple(whole.attributes.items())) for whole in wholes if whole.attributes}
-    with eagerly():
-        return {case[0] for case in cases if _reads(make, groups, *case)}
-
-
-def _reads(make: MakeOptimizer, groups: Groups, number: int, dims: int, attributes: Sequence[tuple[str, Any]]) -> bool:
-    """Return whether these attributes change the first step of a weight in a group, or if that can't be tried."""
-    results = []
-    for given in ((), attributes):
-        try:
-            trial = Trial(for_one_group(make, groups, number), [groups.options[number]], [trial_shape(dims)], CPU)
-            vars(trial.parameters[0][0]).update(given)
-            trial.raise_rates()
-            trial.step()
-        except NotElastic:
-            return True
-        results.append(trial.bits(MASTER))
-    return not torch.equal(*results)
-
-
 def _discover_by_group(
-    make: MakeOptimizer, groups: Groups, wholes: Sequence[Whole], known_whole: set[int]
+    make: MakeOptimizer, groups: Groups, wholes: Sequence[Whole], known_whole: Container[int]
 ) -> tuple[Groups, tuple[Schema, ...]]:
     """Find which groups need whole weights beside the `known_whole` ones, and the schema of each group."""
     schemas = []

@@ -193,23 +193,8 @@ def test_an_optimizer_of_ones_own_keeps_its_attributes():
     check(in_a_job(own, Powered(own.parameters(), 0.5, lr=0.02)), wanted)
 
 
-def stepped(own: Net) -> Optimizer:
-    optimizer = torch.optim.Adam(own.parameters())
-    own(X).sum().backward()
-    optimizer.step()
-    return optimizer
-
-
-def scheduled(own: Net) -> Optimizer:
-    optimizer = torch.optim.Adam(own.parameters())
-    StepLR(optimizer, 2)
-    return optimizer
-
-
 REFUSED: dict[str, tuple[Callable[[Net], Any], dict[str, Any], str]] = {
     "of another model": (lambda own: torch.optim.SGD(net().parameters()), {}, r"shape \(8, 4\) that the model lacks"),
-    "stepped before": (stepped, {}, "has made steps already"),
-    "with a scheduler that is not given": (scheduled, {}, "give it as schedule="),
     "with groups twice": (
         lambda own: torch.optim.SGD(own.parameters()),
         {"groups": lambda name, shape: {}},

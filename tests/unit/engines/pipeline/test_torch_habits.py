@@ -9,29 +9,27 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
-from torch.optim.lr_scheduler import OneCycleLR, StepLR
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.errors import ConfigError
 
-pytestmark = [pytest.mark.usefixtures("torch_as_before"), pytest.mark.filterwarnings("ignore:Detected call of")]
+pytestmark = pytest.mark.usefixtures("torch_as_before")
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 Habit = Callable[[SimpleNamespace], object]
 
 
-def train(habit: Habit, *settings: str, schedule: Any = None, has_specs: bool = False, loss: Any = None) -> list:
+def train(habit: Habit, *settings: str, has_specs: bool = False, loss: Any = None) -> list:
     """Train with a habit between `forward_backward` and the step, and return the weights."""
     torch.manual_seed(1)
     net = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4))
     sgd = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9, weight_decay=0.1)
-    scheduler = schedule and schedule(sgd)
     sizes = ["--training.steps=4", "--training.train_batch_size=8", "--run.progress=false"]
     with ew.join(ew.load_config(None, [*sizes, *settings])) as job:
         layers = [ew.LayerSpec(lambda: nn.Linear(4, 4))] if has_specs else net
         model = job.pipeline(layers, TensorDataset(X, 9 * X), loss=loss or nn.MSELoss())
-        handle = job.shard(torch.optim.Adam if has_specs else sgd, model, schedule=scheduler)
-        script = SimpleNamespace(job=job, net=net, model=model, sgd=sgd, handle=handle, scheduler=scheduler)
+        handle = job.shard(torch.optim.Adam if has_specs else sgd, model)
+        script = SimpleNamespace(job=job, net=net, model=model, sgd=sgd, handle=handle)
         for attempt in job.attempts():
             with attempt:
                 script.step = attempt.step
@@ -71,10 +69,6 @@ def replace_gradient(script: SimpleNamespace) -> None:
     script.net[0].weight.grad = torch.ones(4, 4)
 
 
-def set_rate(groups: list[dict[str, Any]]) -> None:
-    groups[0]["lr"] = 0.0
-
-
 REFUSED: dict[str, tuple[Habit, str]] = {
     "clip by norm": (lambda script: clip_grad_norm_(script.net.parameters(), 1.0), "set training.clip_norm"),
     "clip the handle": (lambda script: clip_grad_norm_(script.model.parameters(), 1.0), "set training.clip_norm"),
@@ -83,10 +77,6 @@ REFUSED: dict[str, tuple[Habit, str]] = {
     "read a gradient": (lambda script: script.net[0].weight.grad.norm(), "step_committed event has their norm"),
     "replace a gradient": (replace_gradient, "register_hook"),
     "a further backward": (lambda script: script.net[0].weight.square().sum().backward(), "changes gradients"),
-    "rate of the optimizer": (lambda script: set_rate(script.sgd.param_groups), r"param_groups.0.lr = 0.0.*schedule="),
-    "rate of the handle": (lambda script: set_rate(script.handle.param_groups), "schedule="),
-    "momentum": (lambda script: script.sgd.param_groups[0].update(momentum=0.5), "momentum = 0.5.*schedule="),
-    "a scheduler that the job lacks": (lambda script: StepLR(script.sgd, 1).step(), "schedule="),
     "a new group": (lambda script: script.sgd.add_param_group({"params": [torch.ones(1)]}), "before job.shard"),
     "another optimizer": (lambda script: torch.optim.Adam(script.net.parameters()).step(), "list of all optimizers"),
     "a second job.shard": (lambda script: script.job.shard(torch.optim.Adam, script.model), "in one call"),
@@ -111,21 +101,6 @@ def test_clipping_is_refused_also_where_copies_compute(setting: str, has_specs: 
 def test_clipping_beside_the_job_is_refused_as_its_norm_would_be_wrong():
     with pytest.raises(ConfigError, match=r"set training\.clip_norm instead"):
         train(REFUSED["clip by norm"][0], "--training.clip_norm=1")
-
-
-@pytest.mark.parametrize("first_step", [1, 3], ids=["in step with the job", "behind it, as on a new worker"])
-def test_a_script_may_step_the_scheduler_that_the_job_has_but_not_override_it(first_step: int):
-    def one_cycle(optimizer: torch.optim.Optimizer) -> OneCycleLR:
-        return OneCycleLR(optimizer, 0.1, total_steps=8)
-
-    def step_scheduler(script: SimpleNamespace) -> None:
-        if script.step >= first_step:
-            script.scheduler.step()
-        assert script.handle.param_groups[0]["lr"] == script.handle.lr(script.step)
-
-    assert train(step_scheduler, schedule=one_cycle) == train(lambda script: None, schedule=one_cycle)
-    with pytest.raises(ConfigError, match="schedule="):
-        train(lambda script: (step_scheduler(script), set_rate(script.sgd.param_groups)), schedule=one_cycle)
 
 
 @pytest.mark.parametrize("stepped", ["handle", "sgd"])

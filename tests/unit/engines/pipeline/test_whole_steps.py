@@ -151,7 +151,7 @@ def test_mistakes_in_the_lists_are_refused():
     net, optimizers, (scheduler, _) = build(ACCEPTED["Muon and AdamW"])
     for schedule, why in (
         ([scheduler], "for each optimizer"),
-        ([None, scheduler], "a scheduler was made for this optimizer"),
+        ([None, scheduler], "for another optimizer"),
         (scheduler, "for another optimizer"),
     ):
         with pytest.raises(ConfigError, match=why):
