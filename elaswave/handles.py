@@ -132,8 +132,9 @@ class PipelineCalls:
             sharded = job.shard(lambda groups: torch.optim.AdamW(groups, lr=1e-3), pipeline)
         """
         engine = self._layers_to_train("job.shard", needs_model=True)
-        self._given += make if isinstance(make, list | tuple) else [make]
-        return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
+        handle = OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
+        self._given += [] if handle.of_script is None else handle.of_script.variables()
+        return handle
 
     def attempts(self) -> Iterator[Attempt]:
         """Iterate over the `training.steps` steps of a pipeline. A step that a failure interrupts is yielded again.

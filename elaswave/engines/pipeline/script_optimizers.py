@@ -8,7 +8,6 @@ Read next:
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -131,27 +130,21 @@ class ScriptOptimizers:
         self.state = ScriptState(self._engine, rule, [optimizer], names)
         return rule
 
-    # -- the script's variables --------------------------------------------------------------------------------
-
-    def variables(self) -> list[SimpleNamespace]:
-        """Return for each optimizer its options, attributes and scheduler, when the loop begins."""
-        return [options.variables() for options in self._options]
-
-    def constants(self) -> list[object]:
-        """Return the parts of the optimizers that are no variables, when the loop begins."""
-        return [part for options in self._options for part in options.constants()]
-
     # -- in the training ---------------------------------------------------------------------------------------
+
+    def variables(self) -> list[object]:
+        """Return the objects that count as variables of the script: each optimizer, its scheduler, and a record."""
+        return [part for each in self._options for part in (each.optimizer, each.scheduler, each.record) if part]
 
     def preparing(self, make_attempt: Callable[[], Attempt]) -> Callable[[], Attempt]:
         """Return a maker of attempts that also brings the options and the schedulers to each attempt's step."""
+        self.state.begin()
 
         def make_prepared() -> Attempt:
             attempt = make_attempt()
             member = self._engine.member
             was_cut = member.config.elasticity.script_state.is_off and member.last_recovery is not self._recovery
             self._recovery = member.last_recovery
-            self.state.begin()
             if any([options.prepare(attempt.step, was_cut=was_cut) for options in self._options]):  # noqa: C419 (all)
                 self.state.show_counters()
             return attempt

@@ -8,7 +8,6 @@ if the run resumes with another schedule.
 
 import copy
 import os
-from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from operator import is_not
@@ -25,8 +24,7 @@ from elaswave.engines.pipeline.scheduled_options import STEPS_KEPT, ScheduledOpt
 from elaswave.engines.pipeline.script_state import state_names
 from elaswave.errors import ConfigError
 from elaswave.launch.command import Command, may_differ
-from elaswave.state.states import is_immutable
-from elaswave.state.zero.imitation import ATTRIBUTES, OF_TORCH, Imitator, attributes_of
+from elaswave.state.zero.imitation import ATTRIBUTES, Imitator, attributes_of
 from elaswave.state.zero.schema import Options, UpdateRule, options_of
 
 JOB, SCRIPT = "job", "script"  # who steps a scheduler
@@ -52,7 +50,11 @@ def scheduler_copier(scheduler: LRScheduler, optimizer: torch.optim.Optimizer) -
 
 
 class ScriptOptions:
-    """The options of one optimizer of a script, step by step."""
+    """The options of one optimizer of a script, step by step.
+
+    Attributes:
+        record: how far the optimizer and the scheduler have come; a variable, as they are.
+    """
 
     def __init__(
         self,
@@ -70,7 +72,7 @@ class ScriptOptions:
         self.optimizer = optimizer
         self._rule = rule
         self._schedule = schedule
-        self._scheduler = scheduler
+        self.scheduler = scheduler
         self._first = options_of(optimizer)
         self._sizes = [len(group["params"]) for group in optimizer.param_groups]
         self._groups = list[dict[str, Any]]()  # with which the training has begun
@@ -85,7 +87,7 @@ class ScriptOptions:
         if schedule is not None and scheduler is not None:
             before, after = (_numbers_of(schedule.scheduler_at(step)) for step in (1, min(2, schedule.steps)))
             self._counters = [name for name in after if after[name] != before.get(name)]
-        self._record = SimpleNamespace(
+        self.record = SimpleNamespace(
             step=0,  # for which the groups were last prepared
             position=None,  # of the scheduler then
             plan=None,  # the identity of the schedule and its rates then; None if the script has set other rates
@@ -96,18 +98,6 @@ class ScriptOptions:
         )
         vars(optimizer)["_opt_called"] = True  # or schedulers would warn that it is never stepped
 
-    def variables(self) -> SimpleNamespace:
-        """Return what the script can change, and the job's record of it."""
-        attributes, *groups = map(_as_attributes, (vars(self.optimizer), *self.optimizer.param_groups))
-        return SimpleNamespace(attributes=attributes, groups=groups, scheduler=self._scheduler, record=self._record)
-
-    def constants(self) -> Iterator[object]:
-        """Yield the parts of the optimizer that are no variables."""
-        yield self.optimizer
-        yield from (part for name, part in vars(self.optimizer).items() if name in OF_TORCH and not is_immutable(part))
-        for group in self.optimizer.param_groups:
-            yield from (group, group["params"], group.get("param_names", group))
-
     # -- before a step's body ----------------------------------------------------------------------------------
 
     def prepare(self, step: int, *, was_cut: bool = False) -> bool:
@@ -115,7 +105,7 @@ class ScriptOptions:
 
         With `was_cut`, a failure may have ended the last body early, and that isn't repeated.
         """
-        record = self._record
+        record = self.record
         if record.step == step:
             return False
         self._taken.pop(step, None)  # a recovery has gone back
@@ -123,15 +113,15 @@ class ScriptOptions:
         is_stale = record.step != step - 1
         if self._schedule is not None:
             has_other_plan = not is_stale and record.plan not in (None, self._plan_of(record.step))
-            if self._scheduler is None:
+            if self.scheduler is None:
                 self._check_scheduled_rates()
-            if is_stale or has_other_plan or self._scheduler is None:
+            if is_stale or has_other_plan or self.scheduler is None:
                 self._follow_plan(step)
                 record.made_with = None
             elif record.step:
                 self._step_scheduler(was_cut=was_cut)
             record.position = self._position()
-            is_on_plan = self._scheduler is None or _rates(self.optimizer.param_groups) == self._plan_of(step)[1]
+            is_on_plan = self.scheduler is None or _rates(self.optimizer.param_groups) == self._plan_of(step)[1]
             record.plan = self._plan_of(step) if is_on_plan else None
         if record.made_with not in (None, self._made_with):
             self._undone = [*self._undone_changes(record.made_with)]
@@ -140,8 +130,8 @@ class ScriptOptions:
 
     def finish(self, step: int) -> None:
         """Step the scheduler after the training's last step, too, unless its schedule ends there."""
-        if self._scheduler is not None and self._record.step == step > 0:
-            self._record.step += 1
+        if self.scheduler is not None and self.record.step == step > 0:
+            self.record.step += 1
             self._step_scheduler(is_last=True)
 
     def _plan_of(self, step: int) -> tuple[str, tuple[float, ...]] | None:
@@ -149,36 +139,36 @@ class ScriptOptions:
 
     def _position(self) -> tuple[float, ...]:
         """Return numbers that change when the scheduler is stepped; its rates, unless it shows what it counts."""
-        numbers = _numbers_of(self._scheduler)
+        numbers = _numbers_of(self.scheduler)
         return tuple(map(numbers.get, self._counters)) or _rates(self.optimizer.param_groups)
 
     def _step_scheduler(self, *, was_cut: bool = False, is_last: bool = False) -> None:
         """Step the script's scheduler, unless the script does so itself, as its first step shows."""
-        record = self._record
-        assert self._scheduler is not None
+        record = self.record
+        assert self.scheduler is not None
         has_moved = self._position() != record.position
         record.stepped_by = record.stepped_by or (SCRIPT if has_moved else JOB)
         if has_moved and record.stepped_by == JOB:
-            raise ConfigError("schedule", type(self._scheduler).__name__, STEPPED_TWICE)
+            raise ConfigError("schedule", type(self.scheduler).__name__, STEPPED_TWICE)
         if not has_moved and (record.stepped_by == JOB or was_cut):
             with suppress(*[Exception] * is_last):
-                self._scheduler.step()
+                self.scheduler.step()
 
     def _check_scheduled_rates(self) -> None:
         """Raise ConfigError if the script has changed a rate that the plan is about to replace."""
         rates = _rates(self.optimizer.param_groups)
-        if self._record.plan and rates != self._record.plan[1] and "lr" not in self._rule.schema.group_scalars:
+        if self.record.plan and rates != self.record.plan[1] and "lr" not in self._rule.schema.group_scalars:
             raise ConfigError("param_groups", f"lr = {rates}", SCHEDULED)
 
     def _follow_plan(self, step: int) -> None:
         """Set the options that the schedule changes, and the script's scheduler, as the plan has them in a step."""
         plans = self._rule.options(step)
-        earlier = self._rule.options(self._record.step) if self._record.step == step - 1 > 0 else plans
+        earlier = self._rule.options(self.record.step) if self.record.step == step - 1 > 0 else plans
         for group, first, plan, before in zip(self.optimizer.param_groups, self._first, plans, earlier, strict=False):
             changed = {"lr", *_changed(first, plan), *_changed(before, plan)}.difference(MACHINE_OPTIONS)
             group.update((name, copy.deepcopy(plan[name])) for name in plan if name in changed)
-        if self._schedule is not None and self._scheduler is not None:
-            self._schedule.set_scheduler(self._scheduler, step)
+        if self._schedule is not None and self.scheduler is not None:
+            self._schedule.set_scheduler(self.scheduler, step)
 
     def _undone_changes(self, made_with: tuple[Mapping[str, str], ...]) -> Iterator[tuple[int, str, Any]]:
         """Yield the options that this run has begun otherwise than an earlier one, whose values it has got."""
@@ -206,8 +196,8 @@ class ScriptOptions:
             {name: group[name] for name in _changed(first, group) if name in first and name not in MACHINE_OPTIONS}
             for first, group in zip(self._first, options, strict=True)
         ]
-        self._record.last = step, _rates(options)
-        self._record.has_left_plan |= _rates(options) != _rates(self._rule.options(step))
+        self.record.last = step, _rates(options)
+        self.record.has_left_plan |= _rates(options) != _rates(self._rule.options(step))
         return text_of(changes)
 
     def _check_undone(self) -> None:
@@ -264,7 +254,7 @@ class ScriptOptions:
 
     def at(self, step: int) -> Options:
         """Return the options of a step: those that it has taken, or else the best that is known of it."""
-        record = self._record
+        record = self.record
         last_step, last_rates = record.last
         if step in self._taken:
             return self._taken[step]
@@ -275,13 +265,6 @@ class ScriptOptions:
             raise ConfigError("lr", f"step {step}", why)
         is_present = step == record.step or (step > last_step and self._schedule is None)
         return self._present() if is_present and record.step else self._rule.options(step)
-
-
-def _as_attributes(entries: dict[str, Any]) -> Namespace:
-    """Return a view of a dict in which a new entry is a variable by itself; the dict would change as a whole."""
-    view = Namespace()
-    view.__dict__ = entries
-    return view
 
 
 def _kind_of(value: Any) -> object:

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 import torch
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range, intersect
@@ -65,7 +66,8 @@ class ScriptState:
         self._indices = {weight.name: index for index, weight in enumerate(layers.whole.parameter_table.parameters)}
         self._slices = grouped((weight.name, weight) for weight in layers.parameter_table.parameters)
         self._views = list[StateView]()
-        self._hooks = list[Any]()
+        self._given = dict[Any, State]()  # what the optimizers had when the loop began, until a step is committed
+        self._hooks = list[RemovableHandle]()
         self._groups_aside = list[dict[str, Any]]()
         self._read = dict[Any, tuple[State, object]]()  # by parameter: its state after `_step`, and a digest of that
         self._step = -1
@@ -85,8 +87,7 @@ class ScriptState:
 
     def put_into(self, shard: ShardedOptimizer) -> None:
         """Give a new job's shard the state that the optimizers have, if any. Collective."""
-        given = {key: state for optimizer in self._optimizers for key, state in optimizer.state.items()}
-        states = {name: given[key] for key, name in self._names.items() if given.get(key)}
+        states = {name: self._given[key] for key, name in self._names.items() if self._given.get(key)}
         digests = gather_json(self._engine.member.world(), hash_of([*map(_digest, states.values())]))
         if len(set(digests)) > 1:
             raise ConfigError("optimizer", "state", "differs between the workers; load the same one on each of them")
@@ -116,8 +117,9 @@ class ScriptState:
     # -- during the training -----------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Put views in the place of the optimizers' own state, unless that is done."""
+        """Put views in the place of the optimizers' own state, when the loop begins."""
         for optimizer in () if self._views else self._optimizers:
+            self._given |= optimizer.state.items()
             keys = [key for group in optimizer.param_groups for key in group["params"] if key in self._names]
             self._views.append(StateView(self, keys))
             vars(optimizer)["state"] = self._views[-1]
@@ -129,7 +131,7 @@ class ScriptState:
 
     def finish(self) -> None:
         """Let the script use its optimizers as plain ones; their state is still gathered only if it is read."""
-        self.begin()
+        self._given = {}
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -147,6 +149,8 @@ class ScriptState:
         if is_replaced or any(_digest(state) != digest for state, digest in self._read.values()):
             refuse_write()
         self._read = {}
+        if self._engine.member.has_committed_step:
+            self._given = {}
 
     def _before_own_step(self, optimizer: Optimizer, *_: object) -> None:
         """Let a step that the script makes itself find no parameters, and count in copies of the groups."""
@@ -171,6 +175,8 @@ class ScriptState:
     def read(self, keys: Sequence[Any]) -> dict[Any, State]:
         """Return the state of these parameters after the last step; it is empty for one that was never stepped."""
         member = self._engine.member
+        if not self._engine.state.has_layout and member.step == 0:
+            return {key: self._given.setdefault(key, {}) for key in keys}
         if self._step != member.step:
             self._read, self._step = {}, member.step
         if lacking := [key for key in keys if key not in self._read]:
