@@ -1,10 +1,19 @@
 """The interface between the core and whatever looks after a script's own code in and after a loop over attempts."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     import torch
+
+
+class Writes(Protocol):
+    """Values that a script has written into a pipeline's weights; `change` is what they add to the state's digest."""
+
+    @property
+    def change(self) -> int: ...
+
+    def applied_to(self, ranges: Sequence[tuple[int, int]], master: torch.Tensor) -> torch.Tensor: ...
 
 
 class LoopBody:
@@ -42,6 +51,10 @@ class LoopBody:
         Each kind has a whole tensor for each parameter of the model's table, or only for the one with this `index`.
         """
         raise NotImplementedError
+
+    def writes(self, *, to_save: bool = False) -> Writes | None:
+        """Return what the script has written since the last step, if anything; `to_save`: what its checkpoint has."""
+        return None
 
     def await_readers(self) -> None:
         """Wait until no worker can still be in `gather`, before the members or their plan change. Collective."""

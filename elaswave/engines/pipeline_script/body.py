@@ -90,6 +90,9 @@ class ScriptEnd(LoopBody):
     def begin(self) -> None:
         self._requests = Requests(self._engine)
 
+    def make_attempt(self) -> Attempt:
+        return Attempt(self._engine)
+
     def gather(self, kinds: Sequence[str], index: int | None = None) -> dict[str, list[torch.Tensor]]:
         member = self._member
         if not member.has_finished:

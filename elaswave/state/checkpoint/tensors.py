@@ -288,6 +288,7 @@ class CheckpointPart:
     Attributes:
         writers: a name for the job, its view and its layout; only parts that agree in it ever meet.
         buffers: the constant buffers; they, and `files` by name, are written with the first part.
+        amend: for some kinds of state, what makes the values to write from the ranges and the given tensor.
     """
 
     index: int
@@ -297,6 +298,7 @@ class CheckpointPart:
     manifest: Manifest
     buffers: Mapping[str, torch.Tensor] = field(default_factory=dict)
     files: Mapping[str, Callable[[IO[bytes]], object]] = field(default_factory=dict)
+    amend: Mapping[str, Callable[[Sequence[Range], torch.Tensor], torch.Tensor]] = field(default_factory=dict)
 
 
 def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path) -> Outcome:
@@ -304,7 +306,8 @@ def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path
 
     The flat `tensors` are given by kind. The outcome has a path only if this call has completed the checkpoint.
     """
-    shard = [*pieces(part.spans, part.ranges, tensors)]
+    amended = {kind: amend(part.ranges, tensors[kind]) for kind, amend in part.amend.items()}
+    shard = [*pieces(part.spans, part.ranges, {**tensors, **amended})]
     if part.index == 0:
         shard += buffer_pieces(part.buffers)
     step = part.manifest.step
