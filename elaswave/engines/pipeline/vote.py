@@ -30,7 +30,7 @@ from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.stepper import runs_in_shard
 
 SLOTS_PER_MICRO_BATCH = 5
-DAMAGE_SLOTS = 5  # for units of weights, snapshots, values that are not finite, and the two digests of scripts
+DAMAGE_SLOTS = 6  # for units of weights, snapshots, values that are not finite, and the three digests of scripts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +53,7 @@ class Vote:
         without_gradient: the indices of the parameters that no member has a gradient for.
         options, writes: the sums of the members' digests of the optimizer's options, and of what their scripts have
             written into weights.
+        changes: the sum of their digests of what the scripts have changed in layers, see `execution.following`.
     """
 
     losses: tuple[float, ...]
@@ -70,6 +71,7 @@ class Vote:
     without_gradient: tuple[int, ...] = ()
     options: int = 0
     writes: int = 0
+    changes: int = 0
 
     @property
     def loss(self) -> float:
@@ -138,6 +140,7 @@ class Ballot:
     with_gradient: Collection[int] = ()
     options: int = 0
     writes: int = 0
+    changes: int = 0
 
 
 class VoteSize(NamedTuple):
@@ -204,7 +207,7 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     sections.micro_batches_by_layer[:] = np.cumsum(edges)[: size.num_layers]
     sections.limbs[:] = ballot.limbs
     damages = ballot.damaged_weights, ballot.damaged_snapshots, ballot.not_finite
-    sections.damages[:] = *damages, ballot.options, ballot.writes
+    sections.damages[:] = *damages, ballot.options, ballot.writes, ballot.changes
     sections.fit[:] = ballot.fit
     sections.renormalized_rows[:] = ballot.renormalized_rows
     sections.expert_loads[:] = ballot.expert_loads
@@ -219,7 +222,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
     sections = _Sections(size, total.numpy())
     _check_counted_once(sections, size)
     weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
-    damaged_weights, damaged_snapshots, not_finite, options, writes = sections.damages.tolist()
+    damaged_weights, damaged_snapshots, not_finite, options, writes, changes = sections.damages.tolist()
     members_with_gradient = sections.with_gradient.view(np.uint16)[: size.num_parameters]
     targets = int(sections.targets.sum())
     auxiliary_sums = (
@@ -241,6 +244,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
         without_gradient=tuple(np.flatnonzero(members_with_gradient == 0).tolist()),
         options=options,
         writes=writes,
+        changes=changes,
     )
 
 
