@@ -24,8 +24,9 @@ BATCH_START = "on_train_batch_start"
 BATCH_END = "on_train_batch_end"
 TRANSFER = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
 BEFORE_ZERO_GRAD = ("training_step", "on_before_zero_grad")
-AROUND_BACKWARD = ("on_before_backward", "backward", "on_after_backward")
-BEFORE_UPDATE = ("on_before_optimizer_step", "configure_gradient_clipping", "optimizer_step")
+AROUND_BACKWARD = ("on_before_backward", "backward")
+AFTER_BACKWARD = "on_after_backward"
+BEFORE_UPDATE = (AFTER_BACKWARD, "on_before_optimizer_step", "configure_gradient_clipping", "optimizer_step")
 CHANGES_BATCH = (
     "changes its batch, but doesn't run for a batch that a worker takes over",
     "change it in on_after_batch_transfer",

@@ -2,14 +2,15 @@
 
 That loop runs one iteration, a slot, for each batch that a rank accumulates. In a healthy job, a slot computes the
 rank's batch of its round. A slot ends where the job's step pauses; see `RoundHooks`. The last one lies within the
-optimizer's step: it computes the rest, and sums the gradients.
+optimizer's step: it computes the rest, and sums the gradients. `on_after_backward` runs at the end of its slot, where
+`.grad` has what DDP leaves there.
 """
 
 import copy
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -21,6 +22,7 @@ from elaswave.integrations.interface import catching_up, data_parallel
 from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.hook_checks import (
+    AFTER_BACKWARD,
     AROUND_BACKWARD,
     BATCH_END,
     BATCH_START,
@@ -74,8 +76,9 @@ class AccumulationSlots:
         self._number_of_result: int | None = None
         self._progress_before_step = dict[str, Any]()
         self.after_batches = list[Callable[[], None]]()
-        self._hooks = {name for _, name in hooks_of_script(trainer, BATCH_START, BATCH_END, "optimizer_step")}
-        self._has_batch_hooks = bool(self._hooks & {BATCH_START, BATCH_END})
+        hooks = hooks_of_script(trainer, BATCH_START, AFTER_BACKWARD, BATCH_END, "optimizer_step")
+        self._hooks = {name for _, name in hooks}
+        self._has_batch_hooks = bool(self._hooks - {"optimizer_step"})
         self._outputs = dict[str, Any]()  # of the rank's last batch, for the script's hooks after the update
         if BATCH_END in self._hooks:
             catching_up.hold(self._runtime.job, "training_step's outputs", self._outputs)
@@ -231,7 +234,7 @@ class AccumulationSlots:
             self._phase.enter_context(watching_batch(batch))
         shows_gradients = self._has_batch_hooks and slot > 0 and not self._trainer.strategy.is_sharded
         if has_hooks and not shows_gradients:
-            self._phase.enter_context(refusing_gradient_reads(module, *self._hooks - {BATCH_END}))
+            self._phase.enter_context(refusing_gradient_reads(module, *self._hooks - {AFTER_BACKWARD, BATCH_END}))
         if has_hooks and slot:
             self._watch_module()
         return batch
@@ -274,7 +277,8 @@ class AccumulationSlots:
             self._watch_module()
             if self._trainer.strategy.is_sharded:
                 module = self._trainer.lightning_module
-                self._phase.enter_context(refusing_gradient_reads(module, BATCH_END))
+                self._phase.enter_context(refusing_gradient_reads(module, AFTER_BACKWARD, BATCH_END))
+            self._after_backward()
         return self._result, self._result.loss
 
     def _finish_pass(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:
@@ -299,9 +303,20 @@ class AccumulationSlots:
         # Lightning weighs logged values by the size of its batch, and an epoch's last one may be smaller.
         with shadowed(self._epoch_loop._results, batch=self._first_batch, batch_size=None):
             self._log.end_step(step, is_abandoned=self._runtime.step_is_abandoned)
+        self._after_backward()
         while self.after_batches:
             self.after_batches.pop(0)()
         return self._result, torch.tensor(step.means.get("loss", math.nan), device=self._trainer.strategy.root_device)
+
+    def _after_backward(self) -> None:
+        """Call the `on_after_backward` hooks that the slot's batch has left out, unless it had no backward pass."""
+        if AFTER_BACKWARD in self._hooks and self._result.loss is not None and not self._runtime.step_is_abandoned:
+            self._trainer.precision_plugin.post_backward(self._result.loss, self._trainer.lightning_module)
+
+    def _without_after_backward(self) -> AbstractContextManager[None]:
+        if AFTER_BACKWARD not in self._hooks:
+            return nullcontext()
+        return shadowed(self._trainer.precision_plugin, post_backward=lambda loss, _: loss.detach())
 
     def _compute_up_to_pause(self, batch: Any, optimizer: Any) -> None:
         """Run forward and backward for this worker's batches, up to the end of the current accumulation substep.
@@ -340,7 +355,11 @@ class AccumulationSlots:
             closure = type(optimization)._make_closure(optimization, kwargs, optimizer, loop.batch_idx)
             # Even a step's only batch lacks the last step's gradients, which Lightning zeroes after `training_step`.
             hooks = BEFORE_ZERO_GRAD + (AROUND_BACKWARD if len(self.step.batches) > 1 else ())
-            with refusing_gradient_reads(self._trainer.lightning_module, *hooks), self._counting_one_zeroing():
+            with (
+                refusing_gradient_reads(self._trainer.lightning_module, *hooks),
+                self._counting_one_zeroing(),
+                self._without_after_backward(),
+            ):
                 loss = closure()
         if self._number_of_result in (None, number := self._runtime.batch_in_step):
             self._number_of_result = number if self._runtime.is_own_batch else None

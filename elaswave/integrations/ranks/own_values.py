@@ -15,6 +15,7 @@ from elaswave.script.variables.capture.records import Capture, RankValues, value
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.value_files import is_in_file
 from elaswave.script.variables.capture.watch import Watch, variables_among
+from elaswave.script.variables.changes import within
 from elaswave.script.variables.objects import Roots, resolve_lazy_imports
 
 
@@ -100,6 +101,14 @@ class OwnValues:
     def library_objects_compared_in_part(self) -> list[str]:
         """Return the paths of the objects of libraries in which a limited capture may miss a change."""
         return self._watch.library_objects_compared_in_part()
+
+    def missed_changes(self) -> list[str]:
+        """Compare everything, and return the captured values in which the limited scans have missed a change."""
+        self._scan()
+        scan = self._watch.scan(self._roots(), is_limited=False)
+        changed = [path for path, change in scan.changes.items() if change is not None and not change.is_probe]
+        self._outbox.take(scan)
+        return within(changed, self.committed.paths)
 
     def capture(self, *, is_limited: bool = True) -> Capture:
         """Scan the variables, and return what has changed since the last commit. Never waits for a device.

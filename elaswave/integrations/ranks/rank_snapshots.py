@@ -139,6 +139,7 @@ class RankSnapshots:
         self._rows: Sequence[Row] = ()  # of the safe point
         self._before_update: Capture | None = None
         self._samples = VariableSamples()
+        self._has_given_values = False  # to a replacement, since the last meeting
 
     def begin_loop(self) -> None:
         """Start to track the script's variables for a loop, and look for schedulers again if more objects are kept."""
@@ -170,6 +171,10 @@ class RankSnapshots:
         call `receive` or `commit_meeting` with the gathered results (rows). The result is False if this rank would have
         to wait for a device, and `may_read` is false.
         """
+        if self._has_given_values:  # what this rank's scans have missed, the failed rank's may have missed, too
+            self._has_given_values = False
+            with self._replay.unrecorded():
+                self._script.changes.lost.update(self._own.missed_changes())
         reads: Sequence[PendingRead] = ()
         if capture is None:
             capture = self.capture()
@@ -384,6 +389,7 @@ class RankSnapshots:
 
     def note_uncarried(self, ranks: Collection[int]) -> None:
         """Count those large values of failed ranks as lost that are their own, and were not yet in a file."""
+        self._has_given_values = True
         left_out = (path for rank in ranks if rank in self.held for path in self.held[rank].left_out)
         self._script.changes.lost.update(filter(self._own.is_carried, left_out))
 

@@ -213,7 +213,7 @@ def test_a_checkpoint_from_between_two_batches_resumes_at_their_step(saved_at, t
     "hook",
     [
         *("on_before_batch_transfer", "on_after_batch_transfer", "on_train_batch_start", "training_step"),
-        *("on_before_zero_grad", "on_before_backward", "backward", "on_after_backward", "optimizer_step"),
+        *("on_before_zero_grad", "on_before_backward", "backward", "optimizer_step"),
     ],
 )
 def test_a_hook_that_reads_the_gradients_of_a_single_batch_is_refused(hook, attribute):
@@ -225,6 +225,17 @@ def test_a_hook_that_reads_the_gradients_of_a_single_batch_is_refused(hook, attr
     with pytest.raises(NotElastic, match=f"read in {hook}") if attribute == "grad" else nullcontext():
         fit(reading, max_steps=2)
     assert "grad" not in vars(nn.Parameter)
+
+
+def test_on_after_backward_finds_the_gradients_that_lightning_itself_leaves_there():
+    class Reading:
+        def on_after_backward(self):
+            self.note("gradient", float(self.weight.grad))
+
+    modules = fit(Reading, max_steps=3), fit(Reading, max_steps=3, strategy="auto")
+    elastic, plain = ([call[-1] for call in calls_of(module, "gradient")] for module in modules)
+    assert len(elastic) == 9
+    assert elastic == pytest.approx(plain, rel=1e-5)
 
 
 def test_the_watch_for_gradients_neither_disturbs_nor_names_the_compiler(told):

@@ -253,10 +253,12 @@ class ContainerNode(Node):
     def _is_watched(self, name: Any) -> bool:
         """Return whether changes of the attribute `name` are reported.
 
-        The hooks and the mode of a torch module are not, nor are the `__` names of a Python module.
+        The hooks and the mode of a torch module are not, nor are the `__` names of any module: FSDP keeps its state
+        under one that differs in each process.
         """
         if issubclass(self.kind, nn.Module):
-            return name not in MODULE_TABLES and (self.is_inner_watched or name != "_modules")
+            is_of_library = name in MODULE_TABLES or str(name).startswith("__")
+            return not is_of_library and (self.is_inner_watched or name != "_modules")
         return type(name) is str and not (name.startswith("__") and issubclass(self.kind, ModuleType))
 
     def _changed_attributes(self, names: list[str], identities: list[int], kinds: list[type], scan: Scan) -> list[int]:

@@ -1,12 +1,27 @@
 """What only the main worker has changed reaches the worker that takes over, and nothing else does."""
 
+import copy
 import json
+from contextlib import suppress
 from types import ModuleType
 
+import numpy as np
 import pytest
 import torch
 
-from elaswave.script.variables.main_values import MainValues
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.script.variables.capture import value_files
+from elaswave.script.variables.large_values import LargeValues
+from elaswave.script.variables.main_values import MainValues, for_checkpoint
+
+LARGE = 100_000
+
+
+@pytest.fixture
+def files(tmp_path, monkeypatch):
+    """Returns a function that lists the files of large values."""
+    monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(tmp_path))
+    return lambda: [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
 class Budget:
@@ -26,7 +41,21 @@ class Worker:
         self.rank = rank
         self.script = ModuleType("script")
         vars(self.script).update(variables())
-        self.values = MainValues(lambda: {"": self.script}, set)
+        self.lost = set()
+        self.values = MainValues(lambda: {"": self.script}, set, self.lost.update)
+        self.large = LargeValues(self.values)
+
+    def row_for(self, reports):
+        """Returns what this worker gives to the gather of a review."""
+        rows = []
+
+        def gather(row):
+            rows.append(row)
+            raise InterruptedError
+
+        with suppress(InterruptedError):
+            self.large.review(reports, gather)
+        return rows
 
 
 class Workers:
@@ -34,6 +63,7 @@ class Workers:
 
     def __init__(self, variables, count=3):
         self.all = [Worker(rank, variables) for rank in range(count)]
+        self.reviews = 0
 
     def step(self, on_main=lambda _: None, *, before=lambda *_: None, after=lambda *_: None, reaches=None):
         """`before` and `after` run on all, around the question; returns the main worker's report."""
@@ -51,7 +81,11 @@ class Workers:
         assert not any(others)
         for worker in self.all[:reaches]:
             worker.values.learn(report)
-        return report
+        reports = [worker.large.report() for worker in self.all]
+        rows = [row for worker in self.all for row in worker.row_for(reports)]
+        self.reviews += bool(rows)
+        (is_due,) = {worker.large.review(reports, lambda _: rows) for worker in self.all}
+        return self.exchange() if is_due else report
 
     def take_over(self):
         """Returns the variables of the next main worker."""
@@ -190,11 +224,119 @@ def test_a_script_that_never_asks_is_never_read():
     values.load(values.state())
 
 
-def test_the_main_worker_knows_what_is_too_large_and_the_next_one_names_it(capsys):
-    workers = Workers(lambda: {"average": torch.zeros(100_000), "table": torch.zeros(100_000)})
+def large_variables():
+    return {"average": torch.zeros(LARGE), "array": np.zeros(LARGE), "best": None, "images": [], "count": 0}
+
+
+def keep_copy(script):
+    net = torch.nn.Sequential(*(torch.nn.Linear(200, 200) for _ in range(12)))  # each tensor fits a message
+    script.best = copy.deepcopy(net)
+
+
+CHANGES = {
+    "in place": (lambda script: script.average.add_(1), lambda script: script.average),
+    "bound anew": (lambda script: setattr(script, "average", script.average + 1), lambda script: script.average),
+    "numpy": (lambda script: setattr(script, "array", script.array + 1), lambda script: torch.tensor(script.array)),
+    "state": (
+        lambda script: setattr(script, "best", {"w": torch.rand(LARGE).bfloat16().repeat(2)}),
+        lambda s: s.best["w"],
+    ),
+    "model": (keep_copy, lambda script: torch.nn.utils.parameters_to_vector(script.best.parameters())),
+    "collected": (lambda script: script.images.append(torch.rand(LARGE)), lambda script: torch.cat(script.images)),
+}
+
+
+@pytest.mark.parametrize("steps", [1, 3])
+@pytest.mark.parametrize("kind", CHANGES)
+def test_large_values_pass_from_one_main_worker_to_the_next(kind, steps, files):
+    change, read = CHANGES[kind]
+    workers = Workers(large_variables)
+    for _ in range(2):
+        for _ in range(steps):
+            workers.step(change)
+        expected = read(workers.all[0].script).clone()
+        assert torch.equal(read(workers.take_over()), expected)
+        assert not workers.all[0].lost
+    assert files()
+
+
+def test_once_a_write_through_data_is_found_each_further_one_is_carried(files):
+    workers = Workers(large_variables, count=2)
+    for _ in range(21):
+        workers.step(lambda script: script.average.data.add_(1))
+    assert workers.take_over().average.unique().tolist() == [21]
+    assert len(files()) <= value_files.COMMITS_KEPT + 1
+
+
+def test_large_values_that_all_workers_change_are_never_written_and_seldom_compared(files):
+    def on_all(script, _):
+        script.average.add_(1)
+        script.batch = torch.rand(LARGE)
+
+    workers = Workers(large_variables)
+    for _ in range(15):
+        workers.step(after=on_all)
+    assert (workers.reviews, files()) == (1, [])
+    for _ in range(2):
+        workers.step(lambda script: script.average.add_(1))
+    assert workers.take_over().average.unique().tolist() == [17]
+
+
+@pytest.mark.parametrize("why", ["no folder", "another host's folder", "no time"])
+def test_a_large_value_that_could_not_be_carried_is_lost_only_when_it_is_needed(why, files, monkeypatch):
+    if why == "no folder":
+        monkeypatch.delenv(RUN_FOLDER_VARIABLE)
+    if why == "no time":
+        monkeypatch.setattr(value_files, "ALWAYS_BYTES", 0)
+        monkeypatch.setattr(value_files, "SAVED_UP_S", 0)
+        monkeypatch.setattr(value_files, "TIME_SHARE", 1e-12)
+    workers = Workers(large_variables)
     for _ in range(3):
-        workers.step(lambda script: script.average.add_(1), after=lambda script, _: script.table.add_(1))
-    assert workers.all[0].values.too_large == {"average": True, "table": True}
-    assert not workers.all[1].values.too_large
+        workers.step(lambda script: script.average.add_(1))
+    assert not any(worker.lost for worker in workers.all)
+    assert len(files()) == {"no folder": 0, "no time": 1}.get(why, 3)
+    for path in files() if why == "another host's folder" else ():
+        path.unlink()
     workers.take_over()
-    assert "lacks the last one's average;" in capsys.readouterr().err
+    assert workers.all[0].lost == {"average"}
+
+
+def test_a_main_worker_that_leaves_takes_the_time_for_its_large_values(files, monkeypatch):
+    for name, value in {"ALWAYS_BYTES": 0, "SAVED_UP_S": 0, "TIME_SHARE": 1e-12}.items():
+        monkeypatch.setattr(value_files, name, value)
+    workers = Workers(large_variables, count=2)
+    for _ in range(3):
+        workers.step(lambda script: script.average.add_(1))
+    main, other = (worker.values for worker in workers.all)
+    main.begin_step()
+    other.learn(main.report(is_last=True))
+    assert workers.take_over().average.unique().tolist() == [3]
+
+
+def test_the_checkpoint_of_another_worker_has_the_large_values_by_itself(files):
+    workers = Workers(large_variables)
+    workers.step(lambda script: script.average.add_(1))
+    assert "files" not in for_checkpoint(workers.all[0].values.state())
+    stored = for_checkpoint(workers.all[1].values.state())
+    for path in files():
+        path.unlink()
+    resumed = Worker(0, large_variables)
+    resumed.values.load(stored)
+    resumed.values.note_question(is_main=True)
+    assert resumed.script.average.unique().tolist() == [1]
+
+
+@pytest.mark.parametrize("has_waited", [True, False])
+def test_what_the_main_worker_has_changed_in_its_last_step_is_passed_on_or_lost(has_waited):
+    workers = Workers(lambda: {"losses": [], "step": 0}, count=2)
+    workers.step(lambda script: script.losses.append(1))
+    main, other = workers.all
+    for worker in workers.all:
+        worker.values.note_question(is_main=worker is main)
+    main.script.losses.append(2)
+    main.script.step = 2
+    report = json.loads(json.dumps(main.values.report_task(ends_step=False)))
+    other.values.learn_of_task(report if has_waited else None)
+    other.script.step = 3
+    script = workers.take_over()
+    assert (script.losses, script.step, other.lost) == (([1, 2], 3, set()) if has_waited else ([1], 3, {"losses"}))
