@@ -57,9 +57,9 @@ def test_a_capture_waits_for_nothing_and_needs_few_reads():
     assert replacement.losses[0].device == DEVICE
 
 
-def test_the_main_workers_tensors_pass_a_step_later_without_a_wait(capsys):
-    scripts = [new_script(), new_script()]
-    main, other = (MainValues(lambda script=script: {"": script}, set) for script in scripts)
+def test_the_main_workers_tensors_pass_a_step_later_without_a_wait():
+    scripts, lost = [new_script(), new_script()], set()
+    main, other = (MainValues(lambda script=script: {"": script}, set, lost.update) for script in scripts)
     for _ in range(6):
         torch.accelerator.synchronize()  # as each step does once
         waits = pretend.counts().waits
@@ -72,4 +72,4 @@ def test_the_main_workers_tensors_pass_a_step_later_without_a_wait(capsys):
         assert pretend.counts().waits == waits
     other.note_question(is_main=True)
     assert values_of(scripts[1]) == ([5, 5], [10, 10], [2, 4, 6, 8, 10])
-    assert "as of one step earlier" in capsys.readouterr().err
+    assert "total" in lost, "a value of one step earlier stops the job"
