@@ -15,8 +15,7 @@ from types import FrameType
 from typing import NoReturn
 
 from elaswave.base.clock import Deadline
-from elaswave.base.files import write_file
-from elaswave.base.log import log, warn_once, worker_log
+from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.base.topology import View, covered_by_snapshots
 from elaswave.communicator.group import Group
@@ -26,6 +25,8 @@ from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.core.standstill import TOLD_TO_STOP, Standstill, Way, choose_way
 from elaswave.core.waiting import ReplacementWait, poll_views, show_progress, view_to_go_on
+from elaswave.core.wrong_results import LEFT_OUT_FILE
+from elaswave.core.wrong_results import note_left_out as note_left_out
 from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command
@@ -33,7 +34,6 @@ from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.status import failures_at_exit, this_worker
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
-from elaswave.run.run_folder import current_run_folder
 
 LOOP_EXIT = Patch(
     name="loop-exit",
@@ -44,8 +44,6 @@ LOOP_EXIT = Patch(
 )
 
 _DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
-
-LEFT_OUT_FILE = "left_out"  # in the run folder: see `note_left_out`
 
 
 # -- some members leave ----------------------------------------------------------------------------------------
@@ -280,19 +278,6 @@ def note_finished(member: Member, *, is_early: bool) -> None:
             failures_at_exit[os.getpid()] = (member.run_folder / LEFT_OUT_FILE).read_text()
     if why := member.checkpoints.why_unsaved:
         failures_at_exit[os.getpid()] = f"its last {why}"
-
-
-def note_left_out(text: str) -> None:
-    """Warn that a result of the script is lost or may be wrong, and let the job end with status 1.
-
-    The training goes on. A file tells the workers that finish it, as this one may be gone by then.
-    """
-    warn_once(worker_log, text)
-    if this_worker.has_finished or (folder := current_run_folder()) is None:
-        failures_at_exit[os.getpid()] = text
-    else:
-        with suppress(OSError):
-            write_file(folder / LEFT_OUT_FILE, text)
 
 
 def exit_if_failed() -> None:

@@ -18,13 +18,13 @@ from typing import NoReturn
 from elaswave.core.member import Member
 from elaswave.core.recheck.search import Search
 from elaswave.core.restart import Request
+from elaswave.core.wrong_results import note_left_out
 from elaswave.run.event_fields import Reviewed, WentBack
 from elaswave.run.events import Severity
 from elaswave.run.telling import tell
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, read_manifest
-lazy from elaswave.core.ending import note_left_out
 
 UNKNOWN = 0
 START = "start"  # in place of the path of a checkpoint
