@@ -103,6 +103,10 @@ class Dismissed(ElasWaveError):
     """A spare or new worker is not needed, as the job has finished or this node leaves; it may exit with 0."""
 
 
+class Overtaken(ElasWaveError):
+    """The other workers have finished the training that this new one was about to join, and are in a later one."""
+
+
 class Interrupted(SystemExit, KeyboardInterrupt):
     """Ctrl-C has stopped the job after a whole step. Unless the script catches it, its process ends quietly."""
 

@@ -29,6 +29,7 @@ class InterimMembership:
     engine_state: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
     successors: tuple[str, ...]  # the id of the main worker, then `worker_ids`: they take over in this order
+    is_after_pipeline: bool = False
     pid: int = field(default_factory=os.getpid)  # children of the process inherit this
 
     @property

@@ -4,6 +4,7 @@ import os
 import secrets
 import sys
 from collections.abc import Callable
+from functools import partial
 
 from elaswave.base import topology
 from elaswave.base.clock import Deadline
@@ -29,7 +30,7 @@ from elaswave.launch.worker.notices import leave_at_notice
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
-from elaswave.run.run_folder import current_run_folder, has_begun, name_of
+from elaswave.run.run_folder import current_run_folder, has_begun, is_past, name_of
 from elaswave.state.checkpoint.stored_settings import refuse_unread, with_stored_final_rate
 from elaswave.state.numerics import attention
 from elaswave.state.numerics.exemptions import exemptions
@@ -47,7 +48,7 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     """Connect this process to its job; without a launcher, create a job of one process.
 
     `config` is the same on every worker; the launcher's `[elasticity]` settings override it. Raises ConfigError if the
-    process has trained a pipeline before, after which a job ends.
+    job has ended with an earlier training of this process.
     """
     config = with_launcher_settings(config, os.environ, next_training())
     config = with_stored_final_rate(config, current_run_folder())
@@ -100,7 +101,10 @@ def connect(config: Config) -> tuple[Client, Communicator]:
     elasticity = config.elasticity
     is_launched = "ELASWAVE_NODE_SOCKET" in os.environ
     if is_launched and this_worker.has_finished:
-        why = "the job has ended with an earlier pipeline training; start this one with a command of its own"
+        why = (
+            "the job has ended with an earlier pipeline; train that within `with ew.join() as job:`, and leave "
+            "elasticity.script_state on, or start this one with a command of its own"
+        )
         raise ConfigError("elaswave.join", "a further training", why)
     global _client_with_rank, _joined_client
     client = _client_with_rank or (
@@ -163,8 +167,14 @@ def take_rank(member: Member) -> None:
             address[topology.LEASES_FOLDER] = True
         if (group_size := config.parallelism.degrees.group_size) > 1:
             address[GROUP_SIZE] = group_size
-        resumes = member.restart.follows_lost_state
-        client.join(address=address, config_digest=config_digest, versions=facts, deadline=deadline, resumes=resumes)
+        client.join(
+            address=address,
+            config_digest=config_digest,
+            versions=facts,
+            deadline=deadline,
+            resumes=member.restart.follows_lost_state,
+            is_outdated=partial(is_past, member.run_folder),
+        )
     else:
         communicator.timeout_s = config.elasticity.collective_timeout_s
     member.set_begun(has_begun(member.run_folder))  # perhaps while this worker waited as a spare

@@ -30,13 +30,14 @@ from elaswave.core.replacements import (
 from elaswave.core.standstill import Standstill, Way, choose_way
 from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait, poll_views
-from elaswave.errors import LacksMemory, LaunchError, PeerLost, Unrecoverable
+from elaswave.errors import Fenced, LacksMemory, LaunchError, PeerLost, Unrecoverable, WorkersDiffer
 from elaswave.launch import bootstrap
 from elaswave.run.event_fields import Left, Recovered, RecoveryFields
 from elaswave.run.events import Kind, Phase
 from elaswave.run.telling import tell_warning
 
 LOST = "lost"  # the cause of a recovery that has interrupted a step
+START = "start"  # that of a training's first one
 BRIEF_PAUSE_S = 1.0  # a pause that standbys end is shorter, and needs no connections
 
 
@@ -45,19 +46,21 @@ class RecoveryReport(NamedTuple):
 
     is_leaving: bool  # its leave was deferred until after this recovery
     stored_step: int  # see `Checkpoints.stored_step`
+    training: int  # the index among the script's trainings
+    settings: int  # their digest, in a later training; the agents compare those of the first
     main: MainReport
     costs_version: Sequence[int]  # see `Engine.costs_version`
     timings: Sequence[int]  # see `Timings.row`
 
     def pack(self) -> list[int]:
-        return [self.is_leaving, self.stored_step, *self.main, *self.costs_version, *self.timings]
+        return [*self[:4], *self.main, *self.costs_version, *self.timings]
 
     def unpack(self, row: Sequence[int]) -> RecoveryReport:
         """Return the report in another member's row, whose parts are as long as those of this report."""
-        is_leaving, stored_step, was_named, has_setup, *numbers = row
+        is_leaving, stored_step, training, settings, was_named, has_setup, *numbers = row
         split = len(self.costs_version)
         main = MainReport(bool(was_named), bool(has_setup))
-        return RecoveryReport(bool(is_leaving), stored_step, main, numbers[:split], numbers[split:])
+        return RecoveryReport(bool(is_leaving), stored_step, training, settings, main, numbers[:split], numbers[split:])
 
 
 def recover(member: Member, cause: str = LOST, target: View | None = None, *, is_intact: bool = False) -> None:
@@ -72,7 +75,7 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
     Raises:
         Dismissed, Fenced, Unrecoverable; or LaunchError, after too many failures in one step.
     """
-    before = member.view
+    before = None if cause == START else member.view
     interrupted_at = member.recorder.clock.monotonic()
     member.views.begin_recovery()
     has_failed = cause == LOST
@@ -217,11 +220,14 @@ def _replan_or_await_replacement(member: Member, recovery: Recovery, view: View)
     own_report = RecoveryReport(
         member.leaving.is_deferred,
         member.checkpoints.stored_step,
+        member.training_index,
+        int(member.settings_digest[:15], 16) if member.training_index else 0,
         member.main_role.report(),
         engine.costs_version(),
         member.timings.row(member.step),
     )
     reports = [own_report.unpack(row) for row in gather_rows(member.world(), own_report.pack())]
+    _check_same_training(own_report, reports)
     member.leaving.agree_on(compress(view.worker_ids(), [report.is_leaving for report in reports]))
     member.checkpoints.learn_stored_step(max(report.stored_step for report in reports))
     member.main_role.agree_on(view, [report.main for report in reports])
@@ -244,6 +250,15 @@ def _replan_or_await_replacement(member: Member, recovery: Recovery, view: View)
     if is_plan_stale:
         _relink(member, view, engine.make_plan(recovery.before, view), is_same_view=True)
     return None
+
+
+def _check_same_training(own: RecoveryReport, reports: Sequence[RecoveryReport]) -> None:
+    """End a new worker that has joined between two trainings, and refuse a later training with other settings."""
+    if any(report.training > own.training for report in reports):
+        raise Fenced("the job has gone on to a later training")  # its replacement passes this one
+    if any(report.settings != own.settings for report in reports if report.training == own.training):
+        why = "workers begin it with different settings, data or models; start every worker with the same"
+        raise WorkersDiffer("ew.join", f"training {own.training + 1}", why)
 
 
 def report_recovery(member: Member, fields: RecoveryFields) -> None:

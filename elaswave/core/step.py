@@ -29,8 +29,8 @@ from elaswave.core import ending, step_hooks
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import take_rank
 from elaswave.core.member import Member
-from elaswave.core.recovery import rearrange, recover
-from elaswave.errors import ConfigError, Damaged, Dismissed, PeerLost
+from elaswave.core.recovery import START, rearrange, recover
+from elaswave.errors import ConfigError, Damaged, Dismissed, LaunchError, PeerLost
 from elaswave.run.events import StepPart
 
 NO_STEP = (
@@ -84,7 +84,13 @@ def _join(member: Member) -> None:
     take_rank(member)
     step_hooks.on_start(member)
     member.engine.begin()
-    recover(member, "start")
+    try:
+        recover(member, START, member.view)  # a later training begins in the view of the last
+    except Dismissed:
+        if member.last_recovery is None:
+            raise
+        training = f"that of rank {member.rank} begins training {member.training_index + 1}"
+        raise LaunchError(f"other workers have ended their scripts, and {training}") from None
 
 
 def _has_next_step(member: Member) -> bool:

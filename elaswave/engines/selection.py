@@ -152,7 +152,16 @@ def engine_of[Kind: (ReplicatedEngine, PipelineEngine, ShardedEngine)](member: M
         ConfigError: it is of another kind.
     """
     if not isinstance(member.engine, kind) and member.engine.gives_way():
+        _check_follows(member, kind)
         member.set_engine(kind(member))
     if not isinstance(member.engine, kind):
         raise ConfigError("job", type(member.engine).__name__, ONE_ENGINE)
     return member.engine
+
+
+def _check_follows(member: Member, kind: type[Engine]) -> None:
+    """Raise ConfigError for a later training whose new workers could not get past the earlier one."""
+    membership = member.interim_membership
+    if membership is not None and membership.is_after_pipeline == issubclass(kind, LoopEngine):
+        why = "a launched script trains either pipelines or loops of its own; start this one with a command of its own"
+        raise ConfigError("ew.join", f"training {member.training_index + 1}", why)

@@ -286,7 +286,7 @@ class LocalWorkers:
         is_past_steps = exit_code > 0 or main_work is not None
         has_finished_steps = is_past_steps and self.ranks.service.has_finished(rank.process.worker_id)
         # After a pipeline's loop only the main worker is replaced. Another one would wait for it, and time out.
-        has_finished_steps |= exit_code < 0 and main_work == MainWork.NONE
+        has_finished_steps |= exit_code < 0 and main_work in (MainWork.NONE, MainWork.UNREPEATABLE)
         return WorkerEnd(
             exit_code=exit_code,
             has_joined=rank.has_joined and (report is None or not report.lacks_state),

@@ -21,7 +21,7 @@ from elaswave.control.protocol import messages as msg
 from elaswave.control.protocol.handshake import WORKER_CONTEXT
 from elaswave.control.protocol.secret import job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
-from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
+from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError, Overtaken
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables, is_spare, take_over
@@ -161,6 +161,7 @@ class NodeClient(NodeClientCore):
         self._pulse = msg.Pulse()  # the progress that the next heartbeat reports
         self._holders: msg.Holders | None = None  # the last report of which workers have the state
         self._is_standing_by = False
+        self._has_asked_to_join = False
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self._heartbeats: threading.Thread | None = None
@@ -259,22 +260,29 @@ class NodeClient(NodeClientCore):
         versions: Mapping[str, str],
         deadline: Deadline,
         resumes: bool = False,
+        is_outdated: Callable[[], bool] = lambda: False,
     ) -> View:
         """Join the job, and return the first membership (view) with this worker. A spare waits without a deadline.
+
+        Raises Overtaken once this worker `is_outdated`. Its request stays, and a further call waits on.
 
         `address`, by which other workers reach this one, has at most 4096 characters as JSON. Raises RefusedError when
         configuration or versions differ from the job's, Dismissed when the job is finished, LaunchError when it has
         failed, and Fenced when the node declared this worker dead.
         """
-        self._send(
-            msg.Join(address=dict(address), config_digest=config_digest, versions=dict(versions), resumes=resumes)
-        )
+        if not self._has_asked_to_join:
+            self._has_asked_to_join = True
+            self._send(
+                msg.Join(address=dict(address), config_digest=config_digest, versions=dict(versions), resumes=resumes)
+            )
         if is_spare():
-            self._wait_activated()
+            self._wait_activated(is_outdated)
             deadline = Deadline(deadline.timeout_s)
-        while self.view is None:
+        while not is_outdated():
+            if self.view is not None:
+                return self.view
             self._exchange_messages(deadline, "report a view with this worker in it")
-        return self.view
+        raise Overtaken("the job is in a later training")
 
     def ask_preview(self, deadline: Deadline) -> msg.Preview:
         """Ask the node what this worker would join, before `join`; raises as that does."""

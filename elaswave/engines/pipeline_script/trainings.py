@@ -1,0 +1,129 @@
+"""Lets a script train one pipeline after another. Its processes stay in the job in between.
+
+A new worker doesn't train what the others have finished. Its loop yields no step, and leaves the script with that
+training's *outcome*: the weights and the variables. The workers keep this in memory, and write it to the run folder
+only when their script joins again.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+import torch
+
+from elaswave.base import omissions
+from elaswave.base.files import write_file
+from elaswave.core.interim import InterimMembership, begin_interim
+from elaswave.core.member import Member
+from elaswave.core.waiting import wait_alone
+from elaswave.engines.pipeline.handles import ModelHandle
+from elaswave.errors import LaunchError, Overtaken
+from elaswave.launch import mailbox, write_sandbox
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.node_client import NodeClient
+from elaswave.run.run_folder import OUTCOME_FOLDER, is_past
+from elaswave.state.checkpoint import saved_values
+
+CLOSED_FILE = "closed"  # in the run folder: the main worker has left the `with` block of its job
+SCRIPT_FILE = "script.pt"
+POLL_S = 0.1
+NOT_WRITTEN = "a new worker will not get past the script's earlier training, whose outcome could not be written"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """One worker's part of what a finished training has left to its script.
+
+    Attributes:
+        weights: copies of some weights by name, for the index of each worker whose share they are.
+        write_script: writes the script's variables, with the number of workers.
+        has_main_code: the script has asked for the main worker after its loop.
+    """
+
+    folder: Path
+    weights: dict[int, dict[str, torch.Tensor]]
+    write_script: Callable[[IO[bytes]], object]
+    has_main_code: bool = False
+
+
+def shares_of_weights(model: ModelHandle, index: int, size: int) -> dict[int, dict[str, torch.Tensor]]:
+    """Return copies of this worker's share of the weights, and of its neighbour's, who may fail before it writes."""
+    weights = [*model.named_parameters()]
+    shares = {index, (index + 1) % size}
+    return {share: {name: weight.detach().clone() for name, weight in weights[share::size]} for share in shares}
+
+
+def stay_in_job(member: Member, main_id: str, outcome: Outcome | None) -> None:
+    """Keep this process in the job after a training; it has no `outcome` if it has only passed that training."""
+    assert isinstance(member.client, NodeClient)
+    worker_ids = () if outcome is None else member.world().members
+    membership = InterimMembership(
+        training_index=member.training_index + 1,
+        client=member.client,
+        communicator=member.communicator,
+        views=member.views,
+        offer=member.prepare_offer(),
+        last_recovery=member.last_recovery,
+        engine_state=outcome,
+        is_after_pipeline=True,
+        has_state=outcome is not None,
+        successors=(main_id, *worker_ids),
+    )
+    begin_interim(membership)
+    member.set_finished(True, stays_in_job=True)
+    write_sandbox.file_history.end_training()
+
+
+def begin_later_training(member: Member, membership: InterimMembership) -> None:
+    """Write the outcome of the last training for new workers, and let the launcher replace this one again."""
+    mailbox.post(mailbox.Topic.MAIN_WORK, None)
+    member.checkpoints.set_training(member.training_index)
+    outcome: Outcome | None = membership.engine_state
+    if outcome is None:
+        return
+    if outcome.has_main_code:  # no survivor would have what that code has made
+        successor.note_answer(member.starts_as_main, is_of_script=True)
+    folder = outcome.folder / OUTCOME_FOLDER
+    own_id = member.client.worker_id
+    with omissions.tolerated(NOT_WRITTEN):
+        folder.mkdir(exist_ok=True)
+        for share, weights in outcome.weights.items():
+            if membership.worker_ids[share] in (own_id, *membership.gone()):
+                write_file(folder / f"{share}.pt", partial(torch.save, weights))
+        if next(filter(member.client.newest_view.member, membership.successors)) == own_id:
+            write_file(folder / SCRIPT_FILE, partial(_write_with, outcome.write_script))
+    outcome.weights.clear()
+
+
+def _write_with(write: Callable[[IO[bytes]], object], path: Path) -> None:
+    with path.open("wb") as file:
+        write(file)
+
+
+def unless_past[Attempt](
+    member: Member, attempts: Iterator[Attempt], model: ModelHandle, adopt: Callable[[dict[str, Any]], None]
+) -> Iterator[Attempt]:
+    """Yield the `attempts`, or none if the job is in a later training; `adopt` then gets the script's variables."""
+    if not (member.view is None and is_past(member.run_folder)):
+        with suppress(Overtaken):
+            return (yield from attempts)
+    write_sandbox.file_history.begin_training(member.training_index)
+    script = saved_values.restored(_read(member, SCRIPT_FILE))
+    for share in range(script["workers"]):
+        model.load_state_dict(_read(member, f"{share}.pt"), strict=False)
+    adopt(script)
+    stay_in_job(member, "", None)
+    return None
+
+
+def _read(member: Member, name: str) -> Any:
+    """Return the content of a file of the outcome, which a slower worker may still be writing."""
+    assert member.run_folder is not None
+    path = member.run_folder / OUTCOME_FOLDER / name
+    pause = partial(member.recorder.clock.sleep, POLL_S)
+    if not wait_alone(member, path.exists, pause, member.config.elasticity.start_timeout_s):
+        raise LaunchError(f"this worker can't get past training {member.training_index + 1}, as {path} is missing")
+    return torch.load(path, weights_only=True)
