@@ -31,6 +31,7 @@ from elaswave.state.checkpoint import folders, kept_file
 lazy from elaswave.engines.loop.engine import ReplicatedEngine
 lazy from elaswave.engines.pipeline.engine import PipelineEngine
 lazy from elaswave.engines.pipeline.handles import Attempt
+lazy from elaswave.engines.pipeline_script import trainings
 lazy from elaswave.engines.pipeline_script.body import ScriptBody, ScriptEnd
 lazy from elaswave.script.loop.checkpoints.resume import loop_to_resume
 lazy from elaswave.script.loop.loop import Loop
@@ -96,6 +97,8 @@ class Job(PipelineJob):
         super().__init__(member)
         self._outside_training = OutsideTraining(member)
         self._supply_ranks: Callable[[Loop], object] = lambda _: None  # the add-on sets it for a framework's job
+        if (membership := member.interim_membership) is not None and membership.is_after_pipeline:
+            trainings.begin_later_training(member, membership)
 
     @property
     def device(self) -> torch.device:
@@ -121,9 +124,9 @@ class Job(PipelineJob):
                 if job.is_main:
                     print(step.number, step["loss"])
         """
-        main_tasks.claim(do_all_wait=False)
         if (is_main := self.member.body.answer_is_main()) is not None:
             return successor.note_answer(is_main, is_of_script=True)
+        main_tasks.claim(do_all_wait=False)
         return self.member.engine.note_answer(successor.note_answer(self._is_main(), is_of_script=True))
 
     def _is_main(self) -> bool:

@@ -30,8 +30,9 @@ from elaswave.core.engine import StepResult
 from elaswave.core.joining import take_rank
 from elaswave.core.member import Member
 from elaswave.core.recovery import START, rearrange, recover
-from elaswave.errors import ConfigError, Damaged, Dismissed, LaunchError, PeerLost
+from elaswave.errors import ConfigError, Damaged, Dismissed, LaunchError, Overtaken, PeerLost
 from elaswave.run.events import StepPart
+from elaswave.run.run_folder import is_past
 
 NO_STEP = (
     "its block has ended without an update, so the step would repeat for ever. Call `step()` of the handle that "
@@ -71,6 +72,8 @@ def offer_steps[Attempt](member: Member, make_attempt: Callable[[], Attempt]) ->
             if is_skipped and was_skipped:
                 raise ConfigError("attempt", f"step {member.step + 1}", NO_STEP)
             was_skipped = is_skipped
+    except Overtaken:
+        member.body.pass_training()
     except Dismissed as dismissed:
         ending.note_dismissal(member, dismissed)
     if member.has_left:
@@ -80,6 +83,8 @@ def offer_steps[Attempt](member: Member, make_attempt: Callable[[], Attempt]) ->
 def _join(member: Member) -> None:
     """Get a rank, and enter the first view. That is a recovery, too: the worker gets its plan and its state there."""
     member.body.begin()
+    if is_past(member.run_folder):
+        raise Overtaken
     member.engine.prepare()
     take_rank(member)
     step_hooks.on_start(member)

@@ -5,7 +5,9 @@ training's *outcome*: the weights and the variables. The workers keep this in me
 only when their script joins again.
 """
 
-from collections.abc import Callable, Iterator
+import os
+import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,11 +22,11 @@ from elaswave.core.interim import InterimMembership, begin_interim
 from elaswave.core.member import Member
 from elaswave.core.waiting import wait_alone
 from elaswave.engines.pipeline.handles import ModelHandle
-from elaswave.errors import LaunchError, Overtaken
+from elaswave.errors import LaunchError
 from elaswave.launch import mailbox, write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.run.run_folder import OUTCOME_FOLDER, is_past
+from elaswave.run.run_folder import OUTCOME_FOLDER
 from elaswave.state.checkpoint import saved_values
 
 CLOSED_FILE = "closed"  # in the run folder: the main worker has left the `with` block of its job
@@ -49,14 +51,34 @@ class Outcome:
     has_main_code: bool = False
 
 
-def shares_of_weights(model: ModelHandle, index: int, size: int) -> dict[int, dict[str, torch.Tensor]]:
-    """Return copies of this worker's share of the weights, and of its neighbour's, who may fail before it writes."""
+def outcome_of(member: Member, model: ModelHandle, script: Mapping[str, Any]) -> Outcome:
+    """Return this worker's part of the outcome. It has its neighbour's weights, too, who may fail before it writes."""
+    assert member.run_folder is not None
     weights = [*model.named_parameters()]
-    shares = {index, (index + 1) % size}
-    return {share: {name: weight.detach().clone() for name, weight in weights[share::size]} for share in shares}
+    size = member.size
+    shares = {member.index, (member.index + 1) % size}
+    return Outcome(
+        folder=member.run_folder / OUTCOME_FOLDER,
+        weights={share: {name: weight.detach().clone() for name, weight in weights[share::size]} for share in shares},
+        write_script=saved_values.saver({**script, "workers": size, "step": member.step, "loss": member.loss}),
+    )
 
 
-def stay_in_job(member: Member, main_id: str, outcome: Outcome | None) -> None:
+def is_closed(member: Member) -> bool:
+    """Return whether the main worker has left the `with` block of this training."""
+    folder = member.run_folder
+    return member.client.newest_view.finished or (folder is not None and os.path.exists(folder / CLOSED_FILE))
+
+
+def close(member: Member, main_id: str, outcome: Outcome) -> None:
+    """Leave the `with` block of a training, and stay in the job. The main worker lets the others follow."""
+    if main_id == member.client.worker_id:
+        with suppress(OSError):  # they then follow when its script ends
+            write_file(outcome.folder.with_name(CLOSED_FILE), "")
+    _stay_in_job(member, main_id, outcome)
+
+
+def _stay_in_job(member: Member, main_id: str, outcome: Outcome | None) -> None:
     """Keep this process in the job after a training; it has no `outcome` if it has only passed that training."""
     assert isinstance(member.client, NodeClient)
     worker_ids = () if outcome is None else member.world().members
@@ -86,7 +108,7 @@ def begin_later_training(member: Member, membership: InterimMembership) -> None:
         return
     if outcome.has_main_code:  # no survivor would have what that code has made
         successor.note_answer(member.starts_as_main, is_of_script=True)
-    folder = outcome.folder / OUTCOME_FOLDER
+    folder = outcome.folder
     own_id = member.client.worker_id
     with omissions.tolerated(NOT_WRITTEN):
         folder.mkdir(exist_ok=True)
@@ -103,27 +125,23 @@ def _write_with(write: Callable[[IO[bytes]], object], path: Path) -> None:
         write(file)
 
 
-def unless_past[Attempt](
-    member: Member, attempts: Iterator[Attempt], model: ModelHandle, adopt: Callable[[dict[str, Any]], None]
-) -> Iterator[Attempt]:
-    """Yield the `attempts`, or none if the job is in a later training; `adopt` then gets the script's variables."""
-    if not (member.view is None and is_past(member.run_folder)):
-        with suppress(Overtaken):
-            return (yield from attempts)
+def pass_training(member: Member, model: ModelHandle) -> dict[str, Any]:
+    """Give the model the outcome of a training that the others have finished; return what `outcome_of` has got."""
     write_sandbox.file_history.begin_training(member.training_index)
     script = saved_values.restored(_read(member, SCRIPT_FILE))
     for share in range(script["workers"]):
         model.load_state_dict(_read(member, f"{share}.pt"), strict=False)
-    adopt(script)
-    stay_in_job(member, "", None)
-    return None
+    member.set_step(script["step"])
+    member.set_loss(script["loss"])
+    _stay_in_job(member, "", None)
+    return script
 
 
 def _read(member: Member, name: str) -> Any:
     """Return the content of a file of the outcome, which a slower worker may still be writing."""
     assert member.run_folder is not None
     path = member.run_folder / OUTCOME_FOLDER / name
-    pause = partial(member.recorder.clock.sleep, POLL_S)
+    pause = partial(time.sleep, POLL_S)
     if not wait_alone(member, path.exists, pause, member.config.elasticity.start_timeout_s):
         raise LaunchError(f"this worker can't get past training {member.training_index + 1}, as {path} is missing")
     return torch.load(path, weights_only=True)

@@ -282,7 +282,7 @@ class NodeClient(NodeClientCore):
             if self.view is not None:
                 return self.view
             self._exchange_messages(deadline, "report a view with this worker in it")
-        raise Overtaken("the job is in a later training")
+        raise Overtaken
 
     def ask_preview(self, deadline: Deadline) -> msg.Preview:
         """Ask the node what this worker would join, before `join`; raises as that does."""
