@@ -160,8 +160,8 @@ class Job(PipelineJob):
         """Return the maker of a script's attempts, with which its variables and its own work survive a failure."""
         member = self.member
         if member.config.elasticity.script_state.is_off:
-            member.set_body(ScriptEnd(member))
-            return super()._attempt_maker(engine)
+            member.set_body(end := ScriptEnd(member))
+            return end.make_attempt
         body = ScriptBody(engine, self._given)
         member.set_body(body)
         return body.make_attempt

@@ -75,7 +75,7 @@ def train(run):
                     if number % 5 == 0:
                         net[4].weight.copy_(torch.from_numpy(generator.normal(0, 0.3, (3, 8))))
         if run.is_main:
-            return {"weights": norms(net.parameters()), "kept": [str(kept), mask.sum().item()]}
+            return {"weights": norms(net.parameters()), "kept": [kept.numerator, kept.denominator, mask.sum().item()]}
 
 
 class Pulled(nn.Module):
