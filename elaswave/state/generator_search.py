@@ -51,19 +51,20 @@ class HeldObject(NamedTuple):
             reached = reached.holder
 
 
-def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield every random generator that can be reached from some objects, with the shortest path to it."""
+def reachable(roots: Mapping[str, Any], kinds: tuple[type, ...] = GENERATOR_TYPES) -> Iterator[tuple[str, Any]]:
+    """Yield every random generator, or object of other `kinds`, that some objects lead to, with the shortest path."""
     GENERATOR_SEARCH.check()
     queue = deque(HeldObject(thing, name, None) for name, thing in roots.items())
     seen = dict[int, Any]()  # holds the objects, so that no id is used again
     truncated_containers = set[int]()
+    skipped = (*(leaf for leaf in LEAVES if leaf not in kinds), random.SystemRandom)
     while queue and len(seen) < OBJECTS_MAX:
         reached = queue.popleft()
         thing, kind = reached.thing, type(reached.thing)  # `isinstance` would ask proxies for their class
-        if id(thing) in seen or issubclass(kind, (*LEAVES, random.SystemRandom)):
+        if id(thing) in seen or issubclass(kind, skipped):
             continue
         seen[id(thing)] = thing
-        if not issubclass(kind, GENERATOR_TYPES):
+        if not issubclass(kind, kinds):
             entries = _entries(thing, ENTRIES_MAX + 1)
             if len(entries) > ENTRIES_MAX:
                 truncated_containers.add(id(thing))

@@ -67,7 +67,7 @@ def find_remaining_work(
     num_layers = len(costs)
     kept: dict[int, set[int]] = {task.micro_batch: set() for task in plan.tasks}
     reported_scales = [report.scales for report in reports if report.step == version and not had_damaged_weights]
-    scales = max([scales, *reported_scales], key=lambda candidate: candidate.changes)
+    scales = max([scales, *reported_scales], key=lambda candidate: candidate.changes + candidate.loss_changes)
     # By member: whether its gradient sums are still valid.
     is_kept = [report.step == version and keeps_sums and report.scales == scales for report in reports]
     for report in compress(reports, is_kept):

@@ -1,7 +1,17 @@
-"""Rescales a pipeline's fixed-point gradient sums when gradients don't fit; `numerics.scales` has the rule."""
+"""Has a pipeline's step computed again at another scale.
 
+Gradients may not fit their fixed-point sums; `numerics.scales` has that rule. Or the scale of the loss was wrong: it is
+divided by a nominal number of targets, and the vote corrects the sum. That is only right if the backward pass is
+linear. So once a step with foreign code in that pass needs a correction, it is computed again, and from then on the
+targets of each step are counted ahead. Where a loss counts in its own way, the last step's ratio of the two counts is
+assumed, and a step for which that proves wrong is computed again. All of this follows from the vote and the scales,
+which are part of the state.
+"""
+
+import math
 from bisect import bisect_right
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -19,6 +29,8 @@ from elaswave.state.numerics import scales
 from elaswave.state.zero.schema import FRESH
 
 NAMED_MAX = 3  # parameters that an event names
+NUM_MARKS = 2  # integers in a vote before those of the fit: for foreign backward code, and for gradients of the loss
+LOSS_TRIES = 2  # with the targets counted ahead, and with the count that this has given
 
 
 def first_scales(config: Config) -> scales.Scales:
@@ -47,26 +59,64 @@ class Rescaler:
         self._member = member
         self._stage = stage
         self._open_step = open_step
+        self._num_marks = 0 if stage.loss.is_built_in else NUM_MARKS
+        self._last_loss_change = 0  # a limit for the open step, as fast numerics may give ever new counts
+
+    def begin_attempt(self) -> None:
+        """Give the stage the scales with which the open step is computed."""
+        self._stage.gradients.exponents = self._exponents()
+        self._stage.loss.factor = self._open_step.scales.loss
+        self._stage.loss.begin_step(self._member.step + 1, self._member.config)
 
     def encode_fit(self) -> Sequence[int] | np.ndarray:
         """Encode for the step's vote whether this member's gradients fit the ranges of their fixed-point sums."""
         config = self._member.config
+        gradients = self._stage.gradients
+        marks = [gradients.needs_true_size, bool(gradients.of_loss)][: self._num_marks]
         if config.training.numerics is Numerics.FAST:
-            return ()
+            return marks
         bound = self._open_step.scales.bound(_addends(config, self._stage.loss.micro_batches_per_step))
         encode = scales.encode_shifts if self._open_step.scales.is_compact else scales.encode
-        return encode(self._stage.gradients.largest_magnitudes, self._exponents(), bound, self._num_parameters())
+        fit = encode(gradients.largest_magnitudes, self._exponents(), bound, self._num_parameters())
+        return np.concatenate([marks, fit]) if marks else fit
+
+    def begin_tries(self) -> None:
+        self._last_loss_change = self._open_step.scales.loss_changes + LOSS_TRIES
+
+    def other_scales(self, vote: Vote) -> scales.Scales | None:
+        """Return the scales with which the step must be computed again, if any. Collective."""
+        present = self._open_step.scales
+        if vote.not_finite:
+            return None
+        if self._has_wrong_size(vote) and present.loss_changes < self._last_loss_change:
+            return replace(present, loss=present.loss * vote.correction or 1.0, loss_changes=present.loss_changes + 1)
+        return self.agree_on_scales() if self.needs_rescaling(vote) else None
+
+    def _has_wrong_size(self, vote: Vote) -> bool:
+        """Return whether foreign code in a backward pass has seen gradients of another size than in torch."""
+        if not (self._num_marks and vote.fit[0] and vote.correction) or self._sums_squares():
+            return False
+        return not math.isclose(vote.correction, 1.0, rel_tol=1e-6)
+
+    def reduce_loss_gradients(self, vote: Vote) -> None:
+        """Sum the gradients of the loss's own parameters, if any member has one. Collective."""
+        if self._num_marks and vote.fit[1]:
+            stage = self._stage
+            addends = _addends(self._member.config, stage.loss.micro_batches_per_step)
+            correction = 1.0 if self._sums_squares() else vote.correction
+            stage.loss.reduce_gradients(self._member.world(), stage.gradients.of_loss, addends, correction)
 
     def needs_rescaling(self, vote: Vote) -> bool:
         """Return whether the step must be computed again, as gradients did not fit their fixed-point sums."""
-        if not vote.fit:
+        fit = vote.fit[self._num_marks :]
+        if not fit:
             return False
         if self._open_step.scales.is_compact:
-            shifts = scales.decode_shifts(vote.fit).values()
+            shifts = scales.decode_shifts(fit).values()
             too_large = min(shifts, default=0) < scales.FITTING_SHIFTS[0]
             too_small = max(shifts, default=0) > scales.FITTING_SHIFTS[-1]
         else:
-            too_large, too_small = scales.decode(vote.fit, self._exponents(), squared=self._sums_squares())
+            too_large, too_small = scales.decode(fit, self._exponents(), squared=self._sums_squares())
         return scales.computes_again(too_large, too_small, self._open_step.scales.changes, self._member.step + 1)
 
     def scales_after(self, vote: Vote) -> scales.Scales:
@@ -74,7 +124,7 @@ class Rescaler:
         present = self._open_step.scales
         if not present.is_compact:
             return present
-        return present.shifted(scales.decode_shifts(vote.fit), squared=self._sums_squares())
+        return present.shifted(scales.decode_shifts(vote.fit[self._num_marks :]), squared=self._sums_squares())
 
     def agree_on_scales(self) -> scales.Scales:
         """Agree on fixed-point scales that the gradients fit, for computing the step again. Collective.

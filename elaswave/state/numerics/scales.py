@@ -133,6 +133,8 @@ UNLIMITED = 1 << 20  # larger than any scale's exponent
 SQUARE = "square."
 COUNT = "changes"
 COMPACT = "compact"
+LOSS = "loss"
+LOSS_CHANGES = "loss_changes"
 
 Exponents = Mapping[int, int]  # by index of the parameter; 0 if missing
 
@@ -145,25 +147,31 @@ class Scales:
         squares: for squared gradients, which some steps sum instead.
         changes: how often a step was computed again.
         is_compact: the sums have 32 bits.
+        loss: 0 while the loss is divided by a nominal number of targets. Otherwise a step's targets are counted before
+            its passes, and the loss that is divided by their number is multiplied by this.
+        loss_changes: how often a step was computed again for another `loss`.
     """
 
     gradients: Exponents
     squares: Exponents
     changes: int = 0
     is_compact: bool = False
+    loss: float = 0.0
+    loss_changes: int = 0
 
     def of(self, *, squared: bool) -> Exponents:
         """Return the scales' exponents by parameter index: those for squared gradients, or for plain ones."""
         return self.squares if squared else self.gradients
 
-    def to_scalars(self) -> dict[str, int]:
+    def to_scalars(self) -> dict[str, float]:
         """Return the scales as named numbers to store with a state; empty if they have never changed."""
         if self == FIRST:
             return {}
         gradients = {f"{SCALES_PREFIX}{index}": exponent for index, exponent in self.gradients.items()}
         squares = {f"{SCALES_PREFIX}{SQUARE}{index}": exponent for index, exponent in self.squares.items()}
         mark = {f"{SCALES_PREFIX}{COMPACT}": 1} if self.is_compact else {}
-        return {**gradients, **squares, **mark, f"{SCALES_PREFIX}{COUNT}": self.changes}
+        loss = {SCALES_PREFIX + LOSS: self.loss, SCALES_PREFIX + LOSS_CHANGES: self.loss_changes} if self.loss else {}
+        return {**gradients, **squares, **mark, **loss, f"{SCALES_PREFIX}{COUNT}": self.changes}
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
@@ -171,13 +179,22 @@ class Scales:
         numbers = {
             name.removeprefix(SCALES_PREFIX): int(value or 0)
             for name, value in scalars.items()
-            if name.startswith(SCALES_PREFIX)
+            if name.startswith(SCALES_PREFIX) and name != SCALES_PREFIX + LOSS
         }
         changes = numbers.pop(COUNT, 0)
+        loss_changes = numbers.pop(LOSS_CHANGES, 0)
         is_compact = bool(numbers.pop(COMPACT, 0))
         squares = {int(name.removeprefix(SQUARE)): numbers[name] for name in numbers if name.startswith(SQUARE)}
         gradients = {int(name): numbers[name] for name in numbers if not name.startswith(SQUARE)}
-        return cls(gradients=gradients, squares=squares, changes=changes, is_compact=is_compact)
+        loss = float(scalars.get(SCALES_PREFIX + LOSS) or 0.0)
+        return cls(
+            gradients=gradients,
+            squares=squares,
+            changes=changes,
+            is_compact=is_compact,
+            loss=loss,
+            loss_changes=loss_changes,
+        )
 
     def bound(self, num_micro_batches: int) -> float:
         """Return the upper bound for scaled gradients.

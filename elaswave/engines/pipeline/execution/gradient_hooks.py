@@ -1,4 +1,4 @@
-"""Hooks on gradients. One that clamps depends on the gradient's scale, so it must see the scale that torch gives it."""
+"""Finds the hooks that modules and weights have on their gradients, and tells which may see a gradient in parts."""
 
 from collections.abc import Iterable
 
@@ -8,10 +8,7 @@ from torch import nn
 from elaswave.engines.pipeline.execution.attributes import agree
 
 PROBE_SCALE = 2.0**20
-UNKNOWN_SCALE = (
-    "a hook has seen gradients of another scale than in torch, as the step's number of targets wasn't known before "
-    "its backward passes; register hooks before job.attempts(), and let the loss count all targets but -100"
-)
+UNKNOWN_SCALE = "a hook has seen gradients of another scale than in torch"
 
 
 def has_gradient_hooks(layers: Iterable[nn.Module]) -> bool:
@@ -29,7 +26,7 @@ def has_linear_hooks(weight: torch.Tensor) -> bool:
     hooks = weight._backward_hooks or {}
 
     def hooked(value: float) -> torch.Tensor:
-        gradient = torch.full_like(weight, value)
+        gradient = torch.full(weight.shape, value)
         for hook in hooks.values():
             gradient = gradient if (changed := hook(gradient)) is None else changed
         return gradient / value

@@ -1,6 +1,7 @@
 """Sum a loss and count its targets, so that a step can divide by all of its targets, on whichever workers they are.
 
-A loss of torch that the script gives with `reduction="sum"` is not divided.
+A loss of torch that the script gives with `reduction="sum"` is not divided. A function that returns a mean is
+multiplied by its number of targets; `loss_trials` finds that out.
 
 A step without counted targets has loss and gradient 0, but momentum and weight decay still apply. The part of the loss
 that `forward_backward` returns is exact only if all samples have equally many targets.
@@ -20,11 +21,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 from torch.nn import functional
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import begin_to_fetch, copy_to_device, fetch
 from elaswave.base.user_code import name_of
+from elaswave.communicator.group import Group
+from elaswave.config import Config
 from elaswave.engines.pipeline.models.losses import WithAuxiliary
 from elaswave.errors import ConfigError, NumericsError
 
@@ -90,8 +93,7 @@ def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tu
             why = "its mean is not one over targets; give a function that returns (sum, count)"
             raise ConfigError("loss", name, why)
         return partial(_sum_and_count_custom, loss, device), False
-    on_device = _on_device(loss, device)
-    summed = on_device if settings.get("reduction") == "sum" else _summed(on_device, _torch_loss_of(on_device)[1])
+    summed = loss if settings.get("reduction") == "sum" else _summed(loss, settings)
     count = partial(_count_targets, name, settings)
 
     def sum_and_count(output: Any, targets: Any) -> tuple[torch.Tensor, TargetCount]:
@@ -110,17 +112,6 @@ def is_summed(loss: Callable[..., Any] | None) -> bool:
 
 def _widened(x: torch.Tensor) -> torch.Tensor:
     return x.float() if x.dtype is torch.bfloat16 else x
-
-
-def _on_device(loss: Any, device: torch.device) -> Any:
-    """Return a loss whose own tensors, such as class weights, are on the device; the given loss is unchanged."""
-    if device == CPU:
-        return loss
-    if isinstance(loss, nn.Module):
-        return copy.deepcopy(loss).to(device)
-    return (
-        partial(loss.func, *loss.args, **copy_to_device(loss.keywords, device)) if isinstance(loss, partial) else loss
-    )
 
 
 def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
@@ -212,30 +203,6 @@ def count_elements(targets: Any, ignored: int | None = None) -> int:
     )
 
 
-def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
-    """Return whether a loss averages, by testing whether two copies of a sample have the same loss as one.
-
-    Returns None if the test doesn't tell, for instance when the loss is zero.
-    """
-
-    def loss_of_copies(copies: int) -> float:
-        def repeated(x: torch.Tensor) -> torch.Tensor:
-            return _widened(x.detach()[[0] * copies] if x.dim() else x.detach())
-
-        result = loss(*tree_map_only(torch.Tensor, repeated, (output, targets)))
-        return float(result[0] if isinstance(result, tuple) else result)
-
-    with torch.no_grad():
-        try:
-            once = loss_of_copies(1)
-            twice = loss_of_copies(2)
-        except Exception:  # the function may not accept another number of rows
-            return None
-    if once == 0 or not math.isfinite(once) or not math.isfinite(twice):
-        return None
-    return abs(twice / once - 1) < 1e-3
-
-
 NAMED_MAX = 8
 
 
@@ -285,7 +252,7 @@ def _describe_samples(ids: Sequence[int]) -> str:
 
 LossSum = Callable[[Any, Any], Any]
 """Output of the last layer and targets -> the sum over all targets except -100, or (sum, number that count)."""
-MEAN_CHECKS_MAX = 8  # maximum number of micro-batches in which to test whether a loss is a mean; zero losses don't tell
+OwnGradients = Mapping[int, Mapping[torch.Tensor, torch.Tensor]]  # by micro-batch and parameter
 
 
 class Loss:
@@ -299,8 +266,11 @@ class Loss:
             as squared gradients can't be corrected later.
         auxiliary: the losses that `part` adds to the main one, by name.
         count: the targets of the last micro-batch.
+        factor: the `loss` of the step's `Scales`; unless it is 0, `part` needs the step's weight.
         load_batch: ids of samples -> their inputs and targets, to explain a loss that is not finite.
     """
+
+    is_built_in = True
 
     def __init__(
         self, loss_sum: LossSum, targets_per_step: int, *, is_sum: bool = False, dtype: torch.dtype = torch.float32
@@ -314,52 +284,55 @@ class Loss:
         self.is_sum = is_sum
         self._dtype = dtype
         self.targets_per_step = 1 if is_sum else targets_per_step
-        self._sum_and_count, is_of_torch = sum_and_count_of(self._loss_sum)
-        self._needs_autocast = dtype is not torch.float32 and not is_of_torch
-        self._mean_checks_left = 0 if is_of_torch or isinstance(loss_sum, MicroBatchMean) else MEAN_CHECKS_MAX
+        self._sum_and_count, self._is_of_torch = sum_and_count_of(self._loss_sum)
+        self._needs_autocast = dtype is not torch.float32 and not self._is_of_torch
         self._device = CPU
         self.samples_per_step = 1
         self.micro_batches_per_step = 1
         self.has_single_samples = False
+        self.factor = 0.0
         self.count = TargetCount(0, 0.0)
         self._divisor = float(self.targets_per_step)
         self.load_batch: Callable[[Sequence[int]], tuple[Any, Any]] = lambda ids: ((), ())
         self._output: Any = None
 
     def set_device(self, device: torch.device) -> None:
-        """Set the device of outputs; targets are on the host."""
+        """Set the device of outputs, and read the loss's settings anew; targets are on the host."""
         self._device = device
         self._sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
 
-    def _autocast(self) -> AbstractContextManager[object]:
+    def _calling(self) -> AbstractContextManager[object]:
+        """Return the context in which the function is called."""
         if self._needs_autocast and torch.amp.is_autocast_available(self._device.type):  # not on the meta device
             return torch.autocast(self._device.type, self._dtype)
         return nullcontext()
 
     def sum_and_count(self, output: Any, targets: Any) -> tuple[torch.Tensor, TargetCount]:
         """Return the sum of the main loss, and the targets that count in it."""
-        with self._autocast():
+        with self._calling():
             total, count = self._sum_and_count(output, targets)
         return _widened(total), count
 
     def step_weight(self, all_targets: Iterable[Any]) -> float:
-        """Return the divisor of a step's loss, as far as the targets of its micro-batches tell it."""
+        """Return the divisor of a step's loss, as far as the targets of its micro-batches tell it; never 0."""
         if self.is_sum or isinstance(self._loss_sum, MicroBatchMean):
             return self.targets_per_step
         name, settings = _torch_loss_of(self._loss_sum)
         if name in TORCH_LOSSES:
-            return math.fsum(_count_targets(name, settings, targets, targets).weight for targets in all_targets)
-        return sum(count_elements(targets, IGNORED) for targets in all_targets)
+            weights = (_count_targets(name, settings, targets, targets).weight for targets in all_targets)
+        else:
+            weights = (count_elements(targets, IGNORED) for targets in all_targets)
+        return math.fsum(weights) or self.targets_per_step
 
     def part(self, output: Any, targets: Any, step_weight: float = 0.0) -> torch.Tensor:
         """Return a micro-batch's part of the step's loss: its sum divided by the nominal number of targets.
 
-        A `step_weight` is the divisor instead, so that the vote has nothing left to correct. With `has_single_samples`,
-        the divisor is the sample's own count times `samples_per_step`.
+        A `step_weight` over `factor` is the divisor instead, so that the vote has nothing left to correct. With
+        `has_single_samples`, the divisor is the sample's own count times `samples_per_step`.
         """
         share = self.targets_per_step / self.micro_batches_per_step
         if isinstance(self._loss_sum, MicroBatchMean):  # each micro-batch has the same weight, whatever its targets
-            with self._autocast():
+            with self._calling():
                 total = _widened(self._loss_sum.mean(output, copy_to_device(targets, self._device))) * share
             self.count = TargetCount(count_elements(targets, IGNORED), share)
         else:
@@ -368,13 +341,12 @@ class Loss:
             sums = [loss(output, targets) for loss in self.auxiliary.values()]
             total = sum(sums, total)
             self.count = self.count._replace(auxiliary_sums=begin_to_fetch(torch.stack(sums).detach().double()))
-        if self._mean_checks_left:  # afterwards, as a loss may use up what the layers have left in a list
-            self._check_not_mean(output, targets)
         self._output = output
         self._divisor = self.targets_per_step
         if self.has_single_samples and self.count.weight > 0:
             self._divisor = (1 if self.is_sum else self.count.weight) * self.samples_per_step
         elif step_weight:
+            step_weight /= self.factor or 1.0
             self.count = self.count._replace(weight=self.count.weight * self.targets_per_step / step_weight)
             total = total * (self.targets_per_step / step_weight)
         if self.is_sum:
@@ -393,10 +365,30 @@ class Loss:
         why = explain_not_finite(ids, *self.load_batch(ids), fetch(self._output))
         return NumericsError(f"micro-batch {micro_batch} has a loss of {part}: {why}")
 
-    def _check_not_mean(self, output: Any, targets: Any) -> None:
-        """Refuse a function that averages, as the step would be divided twice."""
-        averages = is_mean(self._loss_sum, fetch(output), targets)
-        self._mean_checks_left = self._mean_checks_left - 1 if averages is None else 0
-        if averages:
-            why = "averages over the samples, but the job divides; return the sum and the count, as (sum, count)"
-            raise ConfigError("loss", name_of(self._loss_sum), why)
+    # -- what only a `ScriptLoss` needs ------------------------------------------------------------------------
+
+    def layer_for(self, optimizers: Iterable[torch.optim.Optimizer], batch: tuple[Any, Any] | None) -> nn.Module | None:
+        """Return a further layer with the loss's parameters that the job is to train, if there are any."""
+
+    def begin_step(self, step: int, config: Config) -> None:
+        """Do what is due before each attempt at a step."""
+
+    def watching(self, note_foreign_backward: Callable[[], None]) -> AbstractContextManager[object]:
+        """Return the context of a forward pass, which reports if foreign code will run in its backward pass."""
+        return nullcontext()
+
+    def own_parameters(self) -> list[torch.Tensor]:
+        """Return the parameters that need a gradient, but that the job doesn't train."""
+        return []
+
+    def reduce_gradients(self, group: Group, by_micro_batch: OwnGradients, addends: int, scale: float) -> None:
+        """Sum the gradients of `own_parameters` over all members, and multiply them by `scale`. Collective."""
+
+    def give_gradients(self, step: int) -> None:
+        """Put these sums into `.grad` after a committed step, also when the script repeats that step's code."""
+
+    def state(self) -> list[Any]:
+        """Return what a new worker or a resumed run must `load`, to have these gradients."""
+        return []
+
+    def load(self, state: Sequence[Any]) -> None: ...

@@ -100,15 +100,6 @@ def test_a_loss_under_bf16_is_that_of_autocast(loss):
     assert train(net, LABELS, loss, precision="bf16")[0] == pytest.approx(expected, rel=1e-6)
 
 
-def test_a_mean_is_refused_also_beside_a_scalar():
-    class WithPenalty(nn.Module):
-        def forward(self, x):
-            return x, x.square().mean()
-
-    with pytest.raises(ConfigError, match="averages over the samples"):
-        train(network().append(WithPenalty()), ROWS, lambda output, y: F.mse_loss(output[0], y) + output[1])
-
-
 def clamp(gradient):
     return gradient.clamp(-0.02, 0.02)
 
@@ -128,19 +119,6 @@ def test_a_hook_sees_the_gradient_of_torch_when_labels_are_ignored(loss, hook):
     expected = in_torch(plain, LABELS, F.cross_entropy if loss is own_sum else loss)
     assert train(net, LABELS, loss, micro_batch_size=micro_batch_size) == expected
     check_weights(net, plain)
-
-
-def test_a_hook_is_refused_if_only_the_loss_knows_the_count():
-    net = network()
-    HOOKS["weight"](net)
-    with pytest.raises(ConfigError, match="a hook has seen gradients of another scale"):
-        train(net, LABELS, lambda output, y: (own_sum(output, y), (y > 1).sum()))
-
-
-def test_a_hook_that_comes_within_the_loop_is_refused_when_labels_are_ignored():
-    net = network()
-    with pytest.raises(ConfigError, match=r"register hooks before job\.attempts"):
-        train(net, LABELS, nn.CrossEntropyLoss(), in_step=lambda: HOOKS["weight"](net))
 
 
 @pytest.mark.parametrize("by_handle", [False, True])

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from elaswave.engines.pipeline.execution.loss import Loss, TargetCount, is_mean, sum_and_count_of
+from elaswave.engines.pipeline.execution.loss import Loss, TargetCount, sum_and_count_of
 from elaswave.errors import ConfigError
 
 
@@ -80,33 +80,6 @@ def test_a_function_of_ones_own_counts_all_targets_but_those_of_minus_100_or_say
     assert measure(LOGITS, torch.empty(6, 0))[1] == TargetCount(0, 0.0)
     told = sum_and_count_of(lambda output, targets: (output.sum(), (targets > 0).sum()))[0](LOGITS, CLASSES)
     assert told == (LOGITS.sum(), TargetCount(3, 3.0))
-
-
-class Focal(nn.CrossEntropyLoss):
-    def forward(self, output, targets):
-        return 2 * super().forward(output, targets)
-
-
-@pytest.mark.parametrize(
-    ("loss", "found"),
-    [
-        (Focal(), True),
-        (Focal(reduction="sum"), False),
-        (lambda output, targets: (F.cross_entropy(output, targets), 6), True),
-        (lambda output, targets: F.cross_entropy(output, targets) * len(targets), False),
-        (lambda output, targets: 0 * output.sum(), None),
-        (lambda output, targets: output.view(6, 3).sum(), None),
-    ],
-)
-def test_a_mean_is_known_by_two_copies_of_a_sample(loss, found):
-    assert is_mean(loss, LOGITS, CLASSES) is found
-
-
-def test_a_mean_is_refused_at_the_first_micro_batch_that_tells():
-    loss = Loss(lambda output, targets: F.mse_loss(output, targets), 18)
-    assert loss.part(ROWS, ROWS) == 0
-    with pytest.raises(ConfigError, match=r"lambda.*averages over the samples, .*return the sum"):
-        loss.part(LOGITS, ROWS)
 
 
 @pytest.mark.parametrize(
