@@ -26,7 +26,7 @@ def results_of(job, script, engine, *settings, **variables):
     command = [RUN, script, engine, *["--parallelism.stages=2"] * (engine == "pipeline"), *settings]
     agent = job.torchrun(2, command=command, environment={"ELASWAVE_SPARES": "0", **variables})
     job.ended(agent)
-    assert agent.returncode == 0 or "STOP_AT" in variables, job.story()
+    assert agent.returncode == 0 or "STOP_AT" in variables, job.output(agent)
     return [*map(json.loads, re.findall(r"^results (.*)", job.output(agent), re.MULTILINE))]
 
 
@@ -40,9 +40,11 @@ def test_a_script_gives_the_results_of_torch_and_the_bits_of_one_process(job, sc
     if way == "resumed":
         settings = [f"--checkpoint.folder={job.folder / 'saved'}", "--checkpoint.every_steps=100"]
         settings += ["--checkpoint.resume=auto"]
-        assert results_of(job, script, engine, *settings, STOP_AT="7") == []
+        (job.folder / "faults.toml").write_text(fault([0], "forward", 7, what="term"))
+        stop = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "STOP_AT": "7"}
+        assert results_of(job, script, engine, *settings, **stop) == []
         assert [path.name for path in job.folder.glob("saved/step-*")] == ["step-00000007"], job.story()
     (found,) = results_of(job, script, engine, *settings, **variables)
-    assert job.story().count("died") >= 2 * (way == "killed")
+    assert job.outputs(100_000).count("died: SIGKILL") == 2 * (way == "killed")
     assert_like_torch(found, script)
     assert found == alone(script, engine)

@@ -3,12 +3,11 @@
 Usage: run.py SCRIPT torch|pipeline|loop [SETTINGS]. The scripts are the other files here. Each lists its habits, and
 returns what it has found on the main worker. A step has all samples, so that their order changes only the rounding.
 
-With `REPLACED_BY`, these steps wait for a standby, or in an own loop until it takes part. `STOP_AT` stops the job.
+With `REPLACED_BY`, these steps wait for a standby, or in an own loop until it takes part. `STOP_AT` waits for a stop.
 """
 
 import json
 import os
-import signal
 import sys
 from contextlib import nullcontext
 from importlib import import_module
@@ -118,7 +117,7 @@ class Loop(Torch):
             each_batch(loss, output, y)
             step.log(loss=loss)
         if not self.job.member.engine.loop.is_catching_up:
-            stop_if_due(self.job, step.number)
+            await_stop(self.job, step.number)
 
     def step_loss(self, step):
         return float(step["loss"])
@@ -148,7 +147,7 @@ class Pipeline(Loop):
         if str(attempt.step) in os.environ.get("REPLACED_BY", "").split():
             wait_until(lambda: self.job.member.client.ready_spares, self.job)
         self.model.forward_backward(attempt.micro_batches)
-        stop_if_due(self.job, attempt.step)
+        await_stop(self.job, attempt.step)
 
     def update(self, attempt):
         self.sharded.step()
@@ -162,9 +161,8 @@ def wait_until(is_true, job):
         job.member.communicator.poll(0.02)
 
 
-def stop_if_due(job, number):
+def await_stop(job, number):
     if str(number) == os.environ.get("STOP_AT"):
-        os.kill(os.getpid(), signal.SIGTERM)
         wait_until(lambda: job.member.client.is_leaving, job)
 
 
