@@ -11,6 +11,7 @@ from elaswave.script.loop.checks.rechecks import Rechecks
 from elaswave.script.loop.core import BetweenTrainings, LoopCore
 from elaswave.script.loop.engine_hooks import EngineHooks
 from elaswave.script.loop.gradients.accumulation import UnusedGradients
+from elaswave.script.loop.running.values import RunningValues
 from elaswave.script.replay.steps import ReplayedSteps
 
 
@@ -36,6 +37,7 @@ class CheckedLoop(LoopCore):
 
     Attributes:
         checks: the checks that run with the steps.
+        running: makes true what the script accumulates in its loops over batches.
         replayed: offers the steps that others have done.
         checkpointing: decides when to save.
         own_seeds: those of the script's own generators, when its first loop began.
@@ -52,6 +54,7 @@ class CheckedLoop(LoopCore):
             hints=hints,
             unused_gradients=UnusedGradients(member, kept, self.status, hints),
         )
+        self.running = RunningValues(self, hints)
         self.replayed = ReplayedSteps(self, hints)
         self.checkpointing = Checkpointing(self, self.replayed.verification)
         self.own_seeds = list[int]()

@@ -1,6 +1,5 @@
 """Lines for the user where a loop runs on, but probably not as its author means it. Each is told once."""
 
-from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from elaswave.base.log import Notices
@@ -8,7 +7,6 @@ from elaswave.config import Numerics
 from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.status import LoopStatus
-from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.losses import Loss, refuse
 from elaswave.script.variables.script import Script
 from elaswave.state.numerics.scales import coarse_sums_warning
@@ -61,16 +59,6 @@ class Hints:
         """Warn once of a topic, also if a framework runs the script's loop."""
         if self._status.is_main:
             self.notices.tell(topic, text)
-
-    def tell_of_counters(self, paths: Sequence[str]) -> None:
-        """Warn that these values of the script change with every batch that it computes, as a sum of losses does."""
-        if paths:
-            text = (
-                f"the loop over a step's batches changes {format_paths(paths)}, and each worker sees only its own "
-                "batches there. For sums and means over all, use step.log(name=value) in that loop, and "
-                "step.total(name) or step[name] after it"
-            )
-            self.tell("counted", text)
 
     def tell_of_coarse_sums(self, numerics: Numerics, num_batches: int) -> None:
         """Warn if a step has so many batches that compact gradient sums keep too few bits."""

@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
+import torch
+
 from elaswave.base.device_copies import finish_reads
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.run.events import StepPart
@@ -66,7 +68,8 @@ class Evaluation(SharedBatches):
         elif not loop.is_catching_up:
             loop.replay.pause()
             yield from self._shared_out()
-            loop.replay.record(ReplayKind.EVALUATION, self._journal_results)
+            running = loop.running.results()
+            loop.replay.record(ReplayKind.EVALUATION, lambda: [*self._journal_results(), *running])
             loop.replay.resume()
 
     def _replayed(self) -> Iterator[Any]:
@@ -81,7 +84,8 @@ class Evaluation(SharedBatches):
             replay.shortcuts.begin()
             with restoring(loop.generators.keys):
                 yield batch
-            self._take_journal_results(replay.take(ReplayKind.EVALUATION))
+            self._take_journal_results(results := replay.take(ReplayKind.EVALUATION))
+            loop.running.take_results((results or [])[3:])
         loop.seed_generators(loop.member.step, EVALUATION, self._number, AFTER_BATCHES)
         replay.resume()
 
@@ -98,15 +102,21 @@ class Evaluation(SharedBatches):
                 loop.checks.comparison.equalize_buffers("calls job.share")
             loop.assignment.begin(self._size, is_of_step=False)
             loop.buffers.begin()
+            loop.running.begin(is_of_step=False)
             while not loop.status.step_is_abandoned:
                 try:
                     yield from self._compute()
                     loop.member.reach(StepPart.SNAPSHOT)
                     finish_reads(pending_logs(loop.assignment.done), loop.member.communicator.read)
                     loop.engine.confirm_results()
-                    collects, summaries = workers.exchange(
-                        activity, bool(self._own_collected), batches=batch_totals(loop.assignment, self._size)
+                    tensors = list[torch.Tensor]()
+                    own_row = [bool(self._own_collected), loop.running.report(tensors)]
+                    rows, summaries = workers.exchange(
+                        activity, own_row, batches=batch_totals(loop.assignment, self._size)
                     )
+                    collects, records = zip(*rows, strict=True)
+                    if not loop.running.combine(records, tensors):
+                        continue
                     collected = (
                         exchange_collected(workers.group, loop.assignment, self._own_collected, loop.member.device)
                         if any(collects)
@@ -131,20 +141,26 @@ class Evaluation(SharedBatches):
     def _compute(self) -> Iterator[Any]:
         """Yield this worker's remaining batches with seeded generators, and keep the weight and log of each."""
         loop = self._loop
+        yield from loop.running.settle(self._compute_batch)
         for _ in loop.assignment.own_batches():
             number = loop.assignment.current
-            loop.member.communicator.poll()
-            loop.member.keep_pace()
-            batch = self._get_batch(number)
-            self._begin_batch()
-            position = loop.member.step, EVALUATION, self._number, number
-            loop.seed_generators(*position)
-            with loop.generators.seeded(loop.cursor.seed, *position):
-                yield batch
-            loop.engine.after_batch()
-            loop.buffers.end_batch(None)  # undoes changes to the statistics of a model that is in train() mode
+            yield from self._compute_batch(number)
             if loop.assignment.counts:
                 loop.assignment.done[number] = self._end_batch()
+
+    def _compute_batch(self, number: int) -> Iterator[Any]:
+        """Yield one batch, with generators that its number has seeded."""
+        loop = self._loop
+        loop.member.communicator.poll()
+        loop.member.keep_pace()
+        batch = self._get_batch(number)
+        self._begin_batch()
+        position = loop.member.step, EVALUATION, self._number, number
+        loop.seed_generators(*position)
+        with loop.generators.seeded(loop.cursor.seed, *position), loop.running.recording(number):
+            yield batch
+        loop.engine.after_batch()
+        loop.buffers.end_batch(None)  # undoes changes to the statistics of a model that is in train() mode
 
 
 def share(loop: CheckedLoop, loader: Any) -> Evaluation:

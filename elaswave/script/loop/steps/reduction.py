@@ -43,13 +43,18 @@ class Reduction:
         Returns False if batches are still to be computed, here or elsewhere.
         """
         loop = self._loop
-        reports, summaries = self._exchange_reports(sums)
+        tensors = list[torch.Tensor]()
+        reports, summaries = self._exchange_reports(sums, tensors)
         largest = summaries["largest"]
         rechecks = summaries["rechecks"]
         if self._must_recompute(sums, reports, rechecks, largest):
             return False
         totals: BatchTotals = summaries["batches"]
         totals.check(len(self._step.batches))
+        if not loop.running.combine([report.get("running") for report in reports], tensors):
+            if not loop.engine.computes_alone:  # the sums of shards can't be kept through a further batch
+                self._step._begin_pass_anew(sums)
+            return False
         is_audited = loop.checks.rechecks.audits_sums(rechecks)
         divisor = (totals.weight or 1.0) / self._pass.summed_rounds
         sum_digests = self._reduce_gradients(sums, reports, divisor, is_audited=is_audited)
@@ -113,8 +118,11 @@ class Reduction:
             side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
         return side_reports
 
-    def _exchange_reports(self, sums: Sums) -> Reports:
-        """Exchange which batches each worker has, how large their gradients are, and what else has changed."""
+    def _exchange_reports(self, sums: Sums, tensors: list[torch.Tensor]) -> Reports:
+        """Exchange which batches each worker has, how large their gradients are, and what else has changed.
+
+        `tensors` gets those that the records of running values refer to.
+        """
         loop = self._loop
         overlaps = loop.engine.computes_alone
         overlapped_divisor = sums.overlap_remaining(self._pass.gradient_group(sums)) if overlaps else None
@@ -133,6 +141,8 @@ class Reduction:
             "once": loop.once.report(),
             "side": [side_report.make() for side_report in side_reports],
         }
+        if running := loop.running.report(tensors):
+            own_report["running"] = running
         loop.member.reach(StepPart.REDUCE)
         activity = f"has computed its batches of step {self._step.number} (pass {self._step.passes})"
         reports, summaries = loop.workers.exchange(

@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -102,7 +103,8 @@ class Step(StepState):
         if self._is_replayed():
             assert caller is not None  # an explicit state has no replay
             yield from self._replayed_batches(caller)
-            self._take_journal_results(loop.replay.take(ReplayKind.PASS))
+            self._take_journal_results(results := loop.replay.take(ReplayKind.PASS))
+            loop.running.take_results((results or [])[6:])
             self.whole = True
             self._after_batches()
             loop.replay.resume()
@@ -112,6 +114,7 @@ class Step(StepState):
             yield from self._any_batch()
             return
         sums = self._begin_pass()
+        loop.running.begin(is_of_step=True)
         forms_before = forms_in(caller)
         yield from self._compute_pass(sums, caller)
         if loop.status.step_is_abandoned:
@@ -122,7 +125,8 @@ class Step(StepState):
         loop.assignment.end()
         self.whole = True
         findings = forms_in(caller) != forms_before, loop.replayed.may_count(caller)
-        loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), *findings, loop.ranks.are_real])
+        rest = [*findings, loop.ranks.are_real, *loop.running.results()]
+        loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), *rest])
         loop.once.learn(self._pass.once_samples)
         self._after_batches()
         loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes
@@ -204,6 +208,7 @@ class Step(StepState):
 
     def _compute_batches(self, sums: Sums) -> Iterator[Any]:
         """Yield the micro-batches that this worker has still to compute in the pass."""
+        yield from self._loop.running.settle(partial(self._compute_for_running_values, sums))
         yield from self._compute_batches_of_others()
         for is_last in self._loop.assignment.own_batches():
             yield from self._compute_own_batch(sums, is_last=is_last)
@@ -241,7 +246,6 @@ class Step(StepState):
             loop.gradients.carried_values = loop.script.carried_values()
             loop.gradients.compare_computations(defers=loop.checks.rechecks.reviews_determinism)
             self._pass.repeated_batch = number
-            loop.checks.hints.tell_of_counters(loop.gradients.carried_values)
         loop.script.put_back()
         if loop.assignment.counts:
             self._accumulate(sums, is_last=is_last)
@@ -269,6 +273,11 @@ class Step(StepState):
             loop.script.snapshot_before_batch(is_first_batch=not self._pass.has_handed_out)
             yield from self._compute_and_discard(number, batch, is_compared=True, watcher=watcher)
             del loop.checks.rechecks.pending[0]
+
+    def _compute_for_running_values(self, sums: Sums, number: int) -> Iterator[Any]:
+        """Yield any worker's batch only for what it does to the script's variables."""
+        sums.prepare_batch()
+        yield from self._compute_and_discard(number, copy.deepcopy(self._load(number)), is_compared=False)
 
     def _compute_and_discard(
         self, number: int, batch: Any, *, is_compared: bool, watcher: Watcher = None
@@ -357,6 +366,7 @@ class Step(StepState):
             loop.generators.seeded(loop.cursor.seed, self.number, self.passes, seed_index),
             loop.once.computing(self.number, self.passes, number, batch),
             self._opening(number),
+            loop.running.recording(number),
             watcher or nullcontext(),
         ):
             yield batch
