@@ -1,8 +1,9 @@
 """Snapshots of a script's variables: a worker goes back to them, and new workers and checkpoints get them."""
 
+import json
 import random
-from collections.abc import Generator, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
 from enum import IntEnum
 from functools import partial
 from types import GeneratorType, SimpleNamespace
@@ -11,25 +12,28 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
-from elaswave.base import omissions
 from elaswave.base.heap import live_instances
+from elaswave.base.log import worker_log
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json
+from elaswave.config import ScriptState
 from elaswave.core.member import Member
+from elaswave.engines.pipeline.engine import PipelineEngine
+from elaswave.run import event_fields
 from elaswave.script.variables import counters, stack
-from elaswave.script.variables.changes import Changes, holders_of
-from elaswave.script.variables.losses import LargeValues, Loss, Suspects, refuse
+from elaswave.script.variables.changes import RECORDED_MAX, Changes, format_paths, within
+from elaswave.script.variables.large_values import LargeValues
+from elaswave.script.variables.losses import ALL, LOST, Losses, refuse
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.objects import is_of_product, readable, roots_of_script, with_script_modules
-from elaswave.script.variables.undo import ABSENT, Undo
-from elaswave.script.variables.values import UNSENDABLE, to_send
-
-NEW_OBJECT = Loss("a new worker or a resumed run would lack {}", "Make that object before the loop")
-CHANGED_TWICE = Loss(
-    "a step that a failure repeats would change {} twice, as that can't be set back",
-    "Compute it from attempt.step, or keep less than 16 MB of tensors",
-)
+from elaswave.script.variables.objects import ARRAYS, is_of_product, readable, roots_of_script, with_script_modules
+from elaswave.script.variables.tracking import transfer
+from elaswave.script.variables.tracking.nodes import Node, Opaque
+from elaswave.script.variables.tracking.tracker import DATA, Snapshot, Tracker
+from elaswave.script.variables.tracking.transfer import Decoder, Lacking
+from elaswave.state import states
 
 
 class Place(IntEnum):
@@ -53,170 +57,218 @@ def _counts_attempts(counter: Any) -> bool:
 
 
 class Variables:
-    """The variables of one worker's script, with the snapshots of its last two steps.
+    """The variables of one worker's script and the objects that it has given to the job, at its last two steps.
 
     Attributes:
         of_main: the values that only the main worker changes.
-        large_values: refuses those of them that are too large for the next main worker.
     """
 
     def __init__(self, member: Member, given: Sequence[object]) -> None:
-        """Take the baseline, when the loop begins; `given` are the objects that belong to the job."""
+        """Take the baseline, when the loop begins; `given` are the script's objects that the job works with."""
+        assert isinstance(member.engine, PipelineEngine)
         self._member = member
+        self._batches = member.engine.model_handle.batches
         models = [thing for thing in given if isinstance(thing, nn.Module)]
+        optimizers = [thing for thing in given if isinstance(thing, Optimizer)]
         parts = [part for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())]
-        self._left_out = left_out = {*map(id, (*given, *parts))}
-        self._losses: tuple[list[str], list[str]] = [], []  # see `losses_in`
-        script_roots = roots_of_script()
-        generators = SimpleNamespace(torch=torch.default_generator, python=random.random.__self__)
-        generators.numpy = np.random.random.__self__
+        self._of_job = of_job = {*map(id, (*given, *parts))}
+        self._weights = [part for part in parts if isinstance(part, nn.Parameter)]
+        self._script_roots = script_roots = roots_of_script()
         stack.LOOP_INSPECTION.check()
         self._counters = [*filter(_counts_attempts, live_instances(enumerate))]
         self._loop = SimpleNamespace(counts=[*map(counters.position_of, self._counters)])
-        self._roots = {**script_roots, "global generators": generators, "enumerate": self._loop}
-        self._changes = Changes(member.config.elasticity.script_state)
-        self.of_main = MainValues(
-            lambda: with_script_modules(script_roots), lambda: left_out, self._changes.lost.update
+        generators = SimpleNamespace(torch=torch.default_generator, python=random.random.__self__)
+        generators.numpy = np.random.random.__self__
+        self._job_roots = {"global generators": generators, "enumerate": self._loop}
+        self._tracker = Tracker(
+            {
+                "generators": generators,
+                "model": SimpleNamespace(modules=tuple(models)),
+                DATA: SimpleNamespace(**self._batches.ahead.sources),
+                "job": SimpleNamespace(loop=self._loop, given=tuple(given)),
+                **script_roots,
+            },
+            [*self._weights, *(vars(optimizer).get("state") for optimizer in optimizers)],
+            lambda: {weight.untyped_storage().data_ptr() for weight in self._weights},
         )
-        self._changes.begin(self.roots, left_out)
-        self._snapshots: dict[Point, Undo] = {}
-        may_lose = member.config.elasticity.may_lose
-        self.large_values = LargeValues(lambda: self._changes.read(self.roots, left_out), may_lose, self._changes.lost)
-        self._kinds = set[tuple[str, type]]()  # of the script's objects, at the last search for new ones
-        self._new_objects = dict[str, bool]()  # see `Changes.unsendable`
+        self._snapshots = dict[Point, Snapshot]()
+        self._num_bodies = 0  # that this process has begun
+        self._doubts = dict[Node, int]()  # fingerprints of objects that a repeated body may change a second time
+        self._lost = set[str]()
+        self._losses = Losses(self._lost, member.config.elasticity.may_lose)
+        self.of_main = MainValues(lambda: with_script_modules(script_roots), lambda: of_job, self._lost.update)
+        self._large_values = LargeValues(self.of_main)
+        self._batches.ahead.around_loading = self._loading
 
     @property
     def roots(self) -> dict[str, Any]:
         """The script's modules, and the functions that ran at the loop's start, which stay readable for good."""
-        return with_script_modules(self._roots)
+        return with_script_modules(self._script_roots)
 
     def __contains__(self, point: Point) -> bool:
         return point in self._snapshots
 
+    # -- a body ------------------------------------------------------------------------------------------------
+
     def note_counts(self) -> None:
         """Read the count of an `enumerate` around the attempts into a variable, so that snapshots have it."""
-        self._loop.counts = [*map(counters.position_of, self._counters)]
+        if self._counters:
+            self._loop.counts = [*map(counters.position_of, self._counters)]
 
     def set_counts(self) -> None:
-        """Let such an `enumerate` go on from that variable, which a recovery or a checkpoint may have set."""
+        """Begin a body: let such an `enumerate` go on from that variable, which a recovery may have set."""
         for counter, position in zip(self._counters, self._loop.counts, strict=False):
             counters.move(counter, position, by_rest=False)
+        self._tracker.scan_data(is_of_loading=True)
+        self._tracker.run += 1
+        self._num_bodies += 1
 
-    def _snapshot(self) -> Undo:
-        return Undo(self.roots, self._left_out, has_training_state=True)
+    @contextmanager
+    def _loading(self) -> Generator[None]:
+        """Let the job load samples, which is no change of the script's; first drop those that are outdated."""
+        is_thorough = self._num_bodies <= 2  # caches show themselves early
+        self._tracker.scan_data(is_of_loading=False, is_thorough=is_thorough)
+        if self._tracker.has_other_data:
+            self._tracker.has_other_data = False
+            self._batches.ahead.forget()
+        try:
+            yield
+        finally:
+            self._tracker.scan_data(is_of_loading=True, is_thorough=is_thorough)
 
     def take(self, point: Point) -> None:
         """Take a snapshot, and drop those that no rollback of one step can need."""
         step, place = point
         oldest = step - 1 - (place == Place.UPDATE), Place.END
-        self._snapshots = {earlier: undo for earlier, undo in self._snapshots.items() if earlier >= oldest}
-        self._snapshots[point] = self._snapshot()
-        self._snapshots[point].note_iterators()
+        self._snapshots = {earlier: snapshot for earlier, snapshot in self._snapshots.items() if earlier >= oldest}
+        self._tracker.add_roots(self.roots)
+        self._tracker.scan(is_thorough=place == Place.END and self._num_bodies.bit_count() == 1)
+        self._snapshots[point] = self._tracker.snapshot()
+        if place == Place.UPDATE:
+            self._tracker.run += 1
+            self._settle_doubts(is_over=step > self._member.step)
 
     def end_body(self, step: int) -> None:
-        """Take the snapshot after a step's body; the last worker notes what a failure or a resume would lose."""
-        member = self._member
         self.take((step, Place.END))
-        may_need_them = member.size > 1 or member.checkpoints.are_on
-        if may_need_them and member.index == member.size - 1:
-            with omissions.tolerated("the script's variables are not searched for what a new worker would lack"):
-                self._losses = self.losses_in(step)
+        self._settle_doubts(is_over=True)
+
+    def _settle_doubts(self, *, is_over: bool) -> None:
+        """Note what the repeated code has changed, although it may have done so before; `is_over`: no more is repeated."""
+        self._lost.update(readable(node.path) for node, before in self._doubts.items() if node.fingerprint() != before)
+        if is_over:
+            self._doubts = {}
 
     def report(self) -> Any:
         """Return what this worker tells the others when they meet after a body, as plain values."""
-        changed_values = self.of_main.report()
-        suspects = self.large_values.report(Suspects(self.of_main.too_large)) if self._member.size > 1 else None
-        return [changed_values, suspects, self._losses]
+        changed_values = self.of_main.report(is_last=self._member.client.is_leaving)
+        large = self._large_values.report() if self._member.size > 1 else []
+        return [changed_values, large, self._losses.report()]
 
     def learn(self, reports: Sequence[Any], main: int) -> None:
-        """Take the `report` of each worker; `main` is the index of the main one."""
+        """Take the `report` of each worker; `main` is the index of the main one. Collective."""
+        self._lost.update(path for report in reports for path in report[2])  # so that a checkpoint has them
         self.of_main.learn(reports[main][0])
+        gather = partial(gather_json, self._member.world())
+        if self._large_values.review([report[1] for report in reports], gather):
+            self.of_main.learn(gather(self.of_main.report())[main])
 
     def review(self, reports: Sequence[Any]) -> None:
-        """Refuse what a failure would lose, given each worker's `report`. Collective."""
-        member = self._member
-        _, suspects, losses = zip(*reports, strict=True)
-        self.large_values.review(suspects, partial(gather_json, member.world()))
-        for loss, paths in zip((NEW_OBJECT, CHANGED_TWICE), losses[-1], strict=True):
-            refuse(loss, paths, member.config.elasticity.may_lose)
+        """Refuse what a failure has cost, given each worker's `report`."""
+        self._losses.review(report[2] for report in reports)
+
+    # -- a repeated body ---------------------------------------------------------------------------------------
 
     def go_back(self, point: Point) -> None:
         """Set the variables to those of a snapshot."""
-        self._snapshots[point].put_back()
+        snapshot = self._snapshots[point]
+        self._lost.update(self._tracker.put_back(snapshot))
+        self._doubts |= {node: node.fingerprint() for node in snapshot.unsure}
 
     def go_forward(self, point: Point) -> None:
         """Set the values of a snapshot, after code that has run again with other weights than the first time.
 
-        Objects that this code has made stay, such as a file that it has opened.
+        What this code has opened stays, such as a file, an iterator, or the object of a `with` statement.
         """
-        for part, value in [*self._snapshots[point].changed_parts()] if point in self else ():
-            if value is not ABSENT and to_send(value, self._left_out) is not UNSENDABLE:
-                part.write(value)
 
-    def losses_in(self, step: int) -> tuple[list[str], list[str]]:
-        """Return the paths of the `NEW_OBJECT`s after a step's body, and of what would be `CHANGED_TWICE`.
+        def stays(present: Any, earlier: Any) -> bool:
+            is_value = states.is_immutable(present) or issubclass(type(present), ARRAYS)
+            is_open = hasattr(type(present), "__exit__") or type(self._tracker.node_of(present)) in (Node, Opaque)
+            return type(earlier) is Lacking or (is_open and not is_value)
 
-        A new object counts if it has replaced an earlier value, or if a later step has changed it. Others are taken for
-        those of a single step.
-        """
-        before = self._snapshots[step - 1, Place.END]
-        kinds = self._snapshots[step, Place.END].kinds()
-        if kinds != self._kinds or step.bit_count() == 1:  # a snapshot doesn't note all kinds of objects
-            self._kinds = kinds
-            self._new_objects = self._changes.unsendable(self.roots, self._left_out)
-        parts = before.changed_parts() if self._new_objects else ()
-        in_place = {holder for part, _ in parts for holder in holders_of(part.path)[1:]}
-        lacking = [path for path, is_outdated in self._new_objects.items() if is_outdated or readable(path) in in_place]
-        return lacking, [*before.too_large(), *before.changed_library_objects(), *before.moved_iterators().values()]
+        if point in self:
+            self._tracker.put_back(self._snapshots[point], stays)
 
-    @contextmanager
-    def _as_at(self, point: Point) -> Generator[None]:
-        """Give the variables the values of a snapshot within this context."""
-        present = self._snapshot()
-        self.go_back(point)
-        try:
-            yield
-        finally:
-            present.put_back()
+    # -- other processes ---------------------------------------------------------------------------------------
 
     def points_up_to(self, last: Point) -> list[Point]:
         """Return the points of the snapshots up to `last`, oldest first, as plain values."""
         return sorted((step, Place(place).value) for step, place in self._snapshots if (step, place) <= last)
 
-    def _taking_each(self, points: Iterable[Point]) -> Iterator[Point]:
-        """Yield each point with the variables as the loop began, and take its snapshot when the caller has set them."""
-        initial = self._snapshot()
-        self._snapshots = {}
-        for point in points:
-            initial.put_back()  # what is received only tells the changes since then
-            yield point
-            self.take(point)
-
     def pass_on(self, group: Group, source: int, newcomers: Sequence[int], points: Sequence[Point]) -> None:
         """Give new workers the snapshots of the worker `source`, and the values of the last one. Collective."""
+        if not newcomers or group.rank not in (source, *newcomers):
+            return
+        tensors = list[torch.Tensor]()
+        if group.rank == source:  # as a tensor, a long history isn't bound by the limit for a message's structure
+            text = json.dumps(states.pack(self.stored(points), tensors))
+            tensors.append(torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8))
+        *tensors, text = states.send_to(group, tensors, source, newcomers)
+        if group.rank != source:
+            self.restore(states.unpack(json.loads(text.numpy().tobytes()), tensors), tells=True)
+
+    def stored(self, points: Sequence[Point]) -> dict[str, Any]:
+        """Return all changes up to each of these snapshots, in plain values that later steps leave as they are."""
+        changes = transfer.encode(self._tracker, [self._snapshots[point] for point in points])
+        return changes | {"points": [*points], "lost": sorted(self._lost)}
+
+    def restore(self, stored: Any, *, tells: bool) -> None:
+        """Take the snapshots that `stored` has returned; a worker that `tells` records what it has set."""
+        self._snapshots = {}
+        if isinstance(stored, list):
+            self._restore_values(stored, tells=tells)
+            return
         member = self._member
+        lacking = list[str]()
+        decoder = Decoder(self._tracker, stored["rows"], member.device, partial(self._stand_in, lacking))
+        is_applied = member.config.elasticity.script_state is not ScriptState.NAME
+        for (step, place), changes in zip(stored["points"], stored["changes"], strict=True):
+            unsure = decoder.apply(changes) if is_applied else ()
+            self.take((step, place))
+            self._snapshots[step, place].unsure.update(map(self._tracker.node_of, unsure))
+        RemovableHandle.next_id = max(
+            RemovableHandle.next_id, stored["num_hooks"]
+        )  # no new hook replaces a carried one
+        self._lost.update(stored["lost"], decoder.lost)
+        if not is_applied and (names := transfer.paths_in(stored)):
+            worker_log.warning(f"this worker keeps its own {format_paths(names)}, as elasticity.script_state says")
+        if tells:
+            restored, different = (_recorded(paths) for paths in (decoder.restored, [*lacking, *decoder.lost]))
+            member.recorder.emit(event_fields.Variables, restored=restored, different=different)
 
-        def compare(point: Point) -> None:
-            recorder = member.recorder if point == points[-1] else None
-            self._changes.compare(group, [source], newcomers, self.roots, self._left_out, member.device, recorder)
+    def _stand_in(self, noted: list[str], path: str) -> Lacking | None:
+        """Return what this worker has in place of an object that can't be passed on; None if it `may_lose` that."""
+        may_lose = self._member.config.elasticity.may_lose
+        noted.append(path)
 
-        for point in self._taking_each(points) if group.rank in newcomers else points:
-            with self._as_at(point) if group.rank == source else nullcontext():
-                compare(point)
+        def refuse_use() -> None:
+            self._lost.add(path)
+            refuse(LOST, [path], may_lose)
 
-    def stored(self, points: Sequence[Point]) -> list[Any]:
-        """Return the values of these snapshots for a checkpoint; equal values are one object, and so stored once."""
-        known = dict[tuple[str, int], Any]()  # by path and digest
-        stored = []
-        for point in points:
-            with self._as_at(point):
-                changes = self._changes.stored(self.roots, self._left_out) or ()
-            stored.append([point, [known.setdefault(change[:2], change) for change in changes]])
-        return stored
+        return None if ALL in may_lose or within([path], may_lose) else Lacking(refuse_use)
 
-    def restore(self, stored: Sequence[Any], *, tells: bool) -> None:
-        """Take the snapshots that `stored` has returned; one worker `tells` what can't be set."""
-        values = {(step, place): changes for (step, place), changes in stored}
-        for point in self._taking_each(values):
-            recorder = self._member.recorder if tells and point == max(values) else None
-            self._changes.restore(values[point], self.roots, self._left_out, recorder)
+    def _restore_values(self, stored: Sequence[Any], *, tells: bool) -> None:
+        """Take the snapshots of a checkpoint that has values by their paths, as those up to release 0.7 have."""
+        changes = Changes(self._member.config.elasticity.script_state)
+        changes.begin(self.roots | self._job_roots, self._of_job)
+        initial = self._tracker.snapshot()
+        for (step, place), values in stored:
+            self._tracker.run += 1
+            self._tracker.put_back(initial)
+            recorder = self._member.recorder if tells and values is stored[-1][1] else None
+            changes.restore(values, self.roots | self._job_roots, self._of_job, recorder)
+            self.take((step, place))
+        self._lost.update(changes.lost)
+
+
+def _recorded(paths: Iterable[str]) -> list[str]:
+    return [*dict.fromkeys(map(readable, paths))][:RECORDED_MAX]

@@ -25,11 +25,7 @@ from elaswave.reports.trackers import job_loggers
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
-from elaswave.script.variables.library_objects import (
-    attributes_set_by_libraries,
-    has_variables_of_script,
-    is_of_process,
-)
+from elaswave.script.variables.library_objects import attributes_set_by_libraries, has_variables_of_script
 from elaswave.script.variables.objects import ARRAYS, FROZEN, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
 from elaswave.state import rng_resharding, state_copies, states
@@ -211,30 +207,6 @@ class Changes:
     def read(self, roots: Roots, kept: Collection[int]) -> Values:
         """Read the script's values, which tell what has changed since its first loop began."""
         return Values(roots, kept, self._baseline or values.NO_BASELINE)
-
-    def unsendable(self, roots: Roots, kept: Collection[int]) -> dict[str, bool]:
-        """Return the paths of the objects that the script has made since its first loop began, and that aren't sent.
-
-        Each comes with whether a new worker would have an outdated value there, and not just lack a variable. Objects
-        of the process and the bookkeeping of libraries are left out, and so are the parts of an object that is named.
-        """
-        assert self._baseline is not None
-        present = Values(roots, kept, self._baseline, read_max=0)
-        changed = present.changed()
-        paths = dict[str, bool]()
-        of_process = set[str]()
-        for change in map(Change._make, _changes_of(present, changed)):
-            value = present.by_path[change.path]
-            if _is_of_logger(value.thing):
-                of_process.add(change.path)
-            if change.is_sent or _is_harmless(change, value) or within([change.path], of_process):
-                continue
-            if is_of_process(value.thing, kept):
-                of_process.add(change.path)
-            elif value.holder and not objects.base_of(type(value.thing)) and not within([change.path], paths):
-                holders = holders_of(change.path)
-                paths[change.path] = any(holder in changed and present.was_at_baseline(holder) for holder in holders)
-        return paths
 
     def restore(
         self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder | None

@@ -202,6 +202,15 @@ def set_entries(container: Any, entries: Any) -> None:
         (set.update if base is set else base.extend)(container, entries)
 
 
+def vars_of(thing: Any) -> Any:
+    """Return an object's own `__dict__`, or None."""
+    try:
+        table = object.__getattribute__(thing, "__dict__")
+    except Exception:  # it has none, or a proxy has a property in its place
+        return None
+    return table if issubclass(type(table), dict | types.MappingProxyType) else None
+
+
 def attributes_of(thing: Any) -> dict[str, Any]:
     """Return a copy of what an object holds by name: attributes, or the variables of a module, function or closure."""
     kind = type(thing)
@@ -211,10 +220,7 @@ def attributes_of(thing: Any) -> dict[str, Any]:
         return dict(thing.f_locals)
     if kind is types.MethodType:
         return {"__self__": thing.__self__}
-    try:
-        attributes = dict(object.__getattribute__(thing, "__dict__"))
-    except Exception:  # it has none, or a proxy has a property in its place
-        attributes = {}
+    attributes = dict(vars_of(thing) or ())
     if METRICS_BY_ID in attributes:
         del attributes[METRICS_BY_ID]
     if names := _results_of(kind):
@@ -319,6 +325,13 @@ class Key(NamedTuple):
     key: Any
 
 
+def path_of_part(holder: str, name: str | Key) -> str:
+    """Return the path of an attribute or entry, given that of its holder; keys that are objects aren't told apart."""
+    if isinstance(name, Key):
+        return f"{holder}[{name.key!r}]" if is_immutable(name.key) else f"{holder}[#]"
+    return f"{holder}{name}" if holder[-1:] in ("", ":") else f"{holder}.{name}"
+
+
 def set_part(holder: Any, name: str | Key, value: Any) -> None:
     """Set an item of a container if `name` is a `Key`, and otherwise an attribute of an object."""
     if isinstance(name, Key):
@@ -355,7 +368,7 @@ def walk(
             continue
         path, thing = (early or late).popleft()
         is_root = roots.get(path) is thing
-        if id(thing) in seen or not (is_root or _can_be_reached(type(thing))):
+        if id(thing) in seen or not (is_root or can_be_reached(type(thing))):
             continue
         seen[id(thing)] = thing
         if type(thing) in (dict, OrderedDict) and not thing:  # every module has a dozen of them
@@ -390,7 +403,7 @@ def _objects_in(reached: Reached, parts_left: int) -> list[tuple[str, Any]]:
 
 
 @cache
-def _can_be_reached(kind: type) -> bool:
+def can_be_reached(kind: type) -> bool:
     """Return whether `walk` visits the objects of a type, if they are no roots."""
     is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *SYSTEM_RESOURCES))
     # The manager leads from any logger to all of the process. Setting a stack's entries would end its open contexts.

@@ -7,7 +7,7 @@ import ctypes
 import dis
 import sys
 from functools import cache, partial
-from types import CodeType, FrameType, FunctionType, GeneratorType, MethodType
+from types import CellType, CodeType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, NamedTuple
 
 from elaswave.base.user_code import stack_from
@@ -90,6 +90,16 @@ def indices_in(generator: GeneratorType[Any, Any, Any]) -> list[int]:
     size = (generator.__sizeof__() - GeneratorType.__basicsize__) // WORD_BYTES
     words = (ctypes.c_size_t * size).from_address(id(generator) + GeneratorType.__basicsize__)
     return [word for word in words if word & TAG_BITS == TAG_BITS]
+
+
+def cells_of(frame: FrameType) -> dict[str, CellType]:
+    """Return the cells in which a function shares variables with its inner functions, by their names."""
+    code = frame.f_code
+    names = [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars] if _is_layout_known() else []
+    words = (ctypes.c_ssize_t * len(names)).from_address(_address_of(frame) + ctypes.sizeof(_Frame))
+    shared = {*code.co_cellvars, *code.co_freevars}.intersection(frame.f_locals)
+    cells = {name: _value_of(word) for name, word in zip(names, words, strict=True) if name in shared}
+    return {name: cell for name, cell in cells.items() if type(cell) is CellType}
 
 
 def release_overwritten(frame: FrameType) -> None:

@@ -53,7 +53,7 @@ def is_training_state(thing: Any, kept: Collection[int]) -> bool:
 
     An optimizer counts only if its parameters are plain, and none is among the `kept` ids.
     """
-    if not _is_stateful(type(thing)):
+    if not is_stateful(type(thing)):
         return False
     if issubclass(type(thing), Optimizer):  # that of kept parameters gets its state with them
         parameters = [parameter for group in vars(thing).get("param_groups", ()) for parameter in group["params"]]
@@ -62,7 +62,7 @@ def is_training_state(thing: Any, kept: Collection[int]) -> bool:
 
 
 @cache
-def _is_stateful(kind: type) -> bool:
+def is_stateful(kind: type) -> bool:
     """Return whether a class has `state_dict` and `load_state_dict`, and is neither iterable nor elaswave's.
 
     Sources of data read ahead, and a framework that has been made elastic restores itself.
@@ -92,7 +92,7 @@ class Part(NamedTuple):
         """Return whether this has the value that `read` has once returned."""
         if self.name is not None:
             return self.read() is value
-        return _are_equal(self.holder, value) if isinstance(self.holder, ARRAYS) else not _differ(value, self.read())
+        return are_equal(self.holder, value) if isinstance(self.holder, ARRAYS) else not differ(value, self.read())
 
     def write(self, value: Any) -> None:
         """Set this attribute, entry or array content to a value from `read`; `ABSENT` removes an attribute or entry.
@@ -174,13 +174,13 @@ class Undo:
                 self._copy(reached)
             elif belongs_to_script(reached.thing) or self._is_state(reached.thing):
                 self._objects.append(reached)
-            elif role_of(kind) is Role.OBJECT and not _is_stateful(kind):
+            elif role_of(kind) is Role.OBJECT and not is_stateful(kind):
                 of_libraries.append(reached)
         return of_libraries
 
     def _is_state(self, thing: Any) -> bool:
         """Return whether a library's object is restored, as part of a plain object or as training state."""
-        if id(thing) in self._inner and not _is_stateful(type(thing)):
+        if id(thing) in self._inner and not is_stateful(type(thing)):
             return True
         return self._has_training_state and is_training_state(thing, self._left_out)
 
@@ -241,7 +241,7 @@ class Undo:
                 rng_resharding.set_state(thing, before)
                 if rng_resharding.state_text(thing) != now:
                     changed.append(path)
-            elif thing.shape == before.shape and not _are_equal(thing, before):
+            elif thing.shape == before.shape and not are_equal(thing, before):
                 (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = before
                 changed.append(path)
         return [*map(objects.readable, changed)]
@@ -251,7 +251,7 @@ class Undo:
         for reached in self._candidates():
             yield from _changed_parts(reached)
         for (path, thing, *_), before in self._copies:
-            if isinstance(thing, ARRAYS) and thing.shape == before.shape and not _are_equal(thing, before):
+            if isinstance(thing, ARRAYS) and thing.shape == before.shape and not are_equal(thing, before):
                 yield Part(objects.readable(path), thing), before
 
     def other_values(self) -> list[str]:
@@ -282,11 +282,6 @@ class Undo:
         """Return the paths of the objects of libraries that have changed, and that `put_back` leaves as they are."""
         changed = [reached.path for reached, outline in self._outlines if outline.differs_from(reached.thing)]
         return [*changed, *self._no_longer_copyable(Verdict.OPAQUE)]
-
-    def kinds(self) -> set[tuple[str, type]]:
-        """Return the path and the class of each object that is no container, to notice a new one cheaply."""
-        noted = (*self._objects, *(reached for reached, _ in self._outlines))
-        return {(reached.path, type(reached.thing)) for reached in noted if reached.entries is None}
 
     def too_large(self) -> list[str]:
         """Return the paths of the changed tensors that were too large to copy, which `put_back` leaves as they are."""
@@ -329,19 +324,19 @@ def _changed_parts(before: Reached) -> Iterator[tuple[Part, Any]]:
     """Yield the parts of an object that have changed since it was reached, each with its earlier value."""
     path, thing, entries, attributes = before
     now = Reached(path, thing, objects.entries_of(thing), objects.attributes_of(thing))
-    has_other_entries = entries is not None and _differ(entries, now.entries)
+    has_other_entries = entries is not None and differ(entries, now.entries)
     if isinstance(entries, list):
         before, now = before._replace(entries=None), now._replace(entries=None)
         if has_other_entries:
             yield Part(objects.readable(path), thing), entries
-    if has_other_entries or _differ(attributes, now.attributes):
+    if has_other_entries or differ(attributes, now.attributes):
         earlier, later = ({name: value for _, name, value in reached.parts()} for reached in (before, now))
         for name, part_path in {name: part_path for part_path, name, _ in (*before.parts(), *now.parts())}.items():
             if earlier.get(name, ABSENT) is not later.get(name, ABSENT):
                 yield Part(objects.readable(part_path), thing, name), earlier.get(name, ABSENT)
 
 
-def _are_equal(now: Any, before: Any) -> bool:
+def are_equal(now: Any, before: Any) -> bool:
     """Return whether two tensors, or two arrays, have the same content; their bytes are compared where possible."""
     if not isinstance(now, torch.Tensor):
         return now.tobytes() == before.tobytes()
@@ -367,7 +362,7 @@ def _is_other_value(before: Any, now: Any) -> bool:
     if isinstance(now, torch.Tensor):
         before = before.detach()
         now = now.detach()
-    return is_plain(before) and is_plain(now) and not _are_equal(now, before)
+    return is_plain(before) and is_plain(now) and not are_equal(now, before)
 
 
 def _parts_with_other_values(reached: Reached) -> list[str]:
@@ -377,7 +372,7 @@ def _parts_with_other_values(reached: Reached) -> list[str]:
     """
     now = Reached(reached.path, reached.thing, objects.entries_of(reached.thing), objects.attributes_of(reached.thing))
     is_list = isinstance(reached.entries, list) and not issubclass(type(reached.thing), FROZEN)
-    if len(reached.entries or ()) != len(now.entries or ()) or (is_list and _differ(reached.entries, now.entries)):
+    if len(reached.entries or ()) != len(now.entries or ()) or (is_list and differ(reached.entries, now.entries)):
         return [reached.path]
     values = {path: value for path, _, value in now.parts()}
     return [path for path, _, value in reached.parts() if _is_other_value(value, values.get(path, value))]
@@ -388,11 +383,11 @@ def _restore_contents(reached: Reached) -> list[str]:
     changed = list[str]()
     thing = reached.thing
     before = reached.entries
-    if before is not None and not isinstance(thing, FROZEN) and _differ(before, objects.entries_of(thing)):
+    if before is not None and not isinstance(thing, FROZEN) and differ(before, objects.entries_of(thing)):
         objects.set_entries(thing, before)
         changed.append(reached.path)
     now = objects.attributes_of(thing)
-    if _differ(reached.attributes, now):
+    if differ(reached.attributes, now):
         changed += _remove_new_attributes(reached, now)
         for path, name, value in reached._replace(entries=None).parts():
             if name not in now or now[name] is not value:
@@ -422,7 +417,7 @@ def _remove_new_attributes(reached: Reached, now: dict[str, Any]) -> list[str]:
     return [path for path, _, _ in reached._replace(entries=None, attributes=added).parts()]
 
 
-def _differ(before: Any, now: Any) -> bool:
+def differ(before: Any, now: Any) -> bool:
     """Return whether two lists or dicts differ in their length, or in the identity of a key or an entry."""
     if len(before) != len(now) or any(map(is_not, before, now, strict=True)):
         return True

@@ -157,7 +157,7 @@ class Values:
         if issubclass(type(thing), ARRAYS):
             if self._reads_results and type(thing) is torch.Tensor:
                 thing = thing.detach()
-            return _digest_of_array(thing, self._read_max) if is_plain(thing) else UNKNOWN
+            return digest_of_array(thing, self._read_max) if is_plain(thing) else UNKNOWN
         if issubclass(type(thing), rng_resharding.GENERATOR_TYPES):
             return short_digest(rng_resharding.state_text(thing)) if has_state(thing) else UNKNOWN
         if issubclass(type(thing), Optimizer):  # whose state has tensors for keys
@@ -206,7 +206,7 @@ def _digest_of_entries(entries: Any) -> int | None:
         return None
 
 
-def _digest_of_array(array: Any, read_max: int) -> int:
+def digest_of_array(array: Any, read_max: int) -> int:
     """Return a digest of an array's shape, dtype and bytes; above `read_max` bytes, of evenly spaced elements only."""
     form = f"{tuple(array.shape)} {array.dtype}"
     count = array.numel() if isinstance(array, torch.Tensor) else array.size
@@ -244,7 +244,7 @@ def digest_of_state(state: Any) -> int:
 
 
 def _digest_of_packed(skeleton: Any, tensors: list[torch.Tensor], read_max: int) -> int:
-    return short_digest(repr([skeleton, [_digest_of_array(tensor, read_max) for tensor in tensors]]))
+    return short_digest(repr([skeleton, [digest_of_array(tensor, read_max) for tensor in tensors]]))
 
 
 def digest_of(roots: Roots) -> str:

@@ -10,12 +10,13 @@ meanwhile, or be changed by the script before each step. Neither can be ruled ou
 import threading
 from collections.abc import Callable, Generator, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import warn_once, worker_log
 from elaswave.engines.pipeline.data.microbatch import SampleIds
+from elaswave.engines.pipeline.data.torch_dataset import CollatedDataset
 
 type Read[T] = Callable[[Sequence[int]], T]
 
@@ -28,9 +29,17 @@ WAITS = (
 
 
 class ReadAhead:
-    """Holds what was read ahead: this worker's part of at most two steps."""
+    """Holds what was read ahead: this worker's part of at most two steps.
 
-    def __init__(self, dataset: object) -> None:
+    Attributes:
+        sources: by name, the script's objects that make the samples.
+        around_loading: returns the context of a step's reads.
+    """
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+        self.sources = dataset.sources if isinstance(dataset, CollatedDataset) else {"source": dataset}
+        self.around_loading: Callable[[], AbstractContextManager[object]] = nullcontext
         self._is_on = getattr(dataset, "repeatable", False)
         self._reads: dict[tuple[Read[Any], Sequence[int], int | None], Future[Any]] = {}
         self._lock = threading.Lock()
@@ -47,6 +56,12 @@ class ReadAhead:
             return ahead.result()
         return self._read(read, ids)
 
+    def forget(self) -> None:
+        """Drop all that was read, as the script has changed the data set."""
+        self._reads = {}
+        if isinstance(self._dataset, CollatedDataset):
+            self._dataset.follow_change()
+
     def _read[T](self, read: Read[T], ids: Sequence[int]) -> T:
         with self._lock:
             began_s = SYSTEM.monotonic()
@@ -57,6 +72,10 @@ class ReadAhead:
     @contextmanager
     def reading(self, wanted: Iterable[tuple[Read[Any], SampleIds]]) -> Generator[None]:
         """Do the `wanted` reads in order, as far as they get while this context lasts, and drop all other results."""
+        with self.around_loading():
+            yield from self._reading(wanted)
+
+    def _reading(self, wanted: Iterable[tuple[Read[Any], SampleIds]]) -> Generator[None]:
         if not self._is_on:
             if self._waited_s > max(WAITED_MIN_S, WAITED_SHARE * (SYSTEM.monotonic() - self._began_s)):
                 warn_once(worker_log, WAITS)

@@ -83,6 +83,13 @@ class CollatedDataset:
         self._collate: Collate = collate or getattr(dataset, "collate", default_collate)
         self.probes: Sequence[int] = [0]  # samples that may differ in their number of targets
 
+    @property
+    def sources(self) -> dict[str, Any]:
+        return {"source": self._dataset, "collate": self._collate}
+
+    def follow_change(self) -> None:
+        """Load from the data set as the script has changed it."""
+
     def sample(self, index: int) -> Any:
         return self._load([index], lambda samples: samples[0])
 
@@ -144,7 +151,8 @@ class MapDataset(CollatedDataset):
         """Wrap a map-style data set, and check that it isn't empty and that its first sample is valid."""
         super().__init__(dataset, collate)
         self._loading = SeededLoading(never=_uses_no_rng(dataset))
-        if not len(dataset):
+        self._length = len(dataset)
+        if not self._length:
             raise self.refuse("has no samples; see that it finds its files, and that no filter drops them all")
         self.check_sample(self.sample(0))
         if self._collate is not default_collate:
@@ -153,7 +161,14 @@ class MapDataset(CollatedDataset):
             self.work: Callable[[int], float] = work
 
     def __len__(self) -> int:
-        return len(self._dataset)
+        return self._length
+
+    def follow_change(self) -> None:
+        """Raise ConfigError if the data set has another length, as the order of all steps' samples depends on it."""
+        if len(self._dataset) != self._length:
+            why = f"the script has changed its length from {self._length} to {len(self._dataset)} during the training"
+            raise self.refuse(f"{why}; keep the length, and choose in __getitem__ which sample an index stands for")
+        self._loading = SeededLoading(never=_uses_no_rng(self._dataset))
 
     def identity(self) -> str:
         """Return a digest of the data set's length and a few evenly spaced samples."""

@@ -3,7 +3,6 @@
 import csv
 import itertools
 import logging
-import re
 import sys
 import time
 from contextlib import ExitStack
@@ -92,49 +91,81 @@ def test_a_checkpoint_without_variables_resumes(tmp_path):
     assert [bias for *_, bias in before] == [bias for *_, bias in whole[1][6:]]
 
 
-def makes_object(job, held):
-    if job.step == 5:
-        held["made"] = Patience()
+def test_a_resumed_run_has_the_objects_that_the_loop_has_made(tmp_path):
+    def more(job, held):
+        if job.step == 2:
+            held["made"] = Patience()
+        if job.step >= 2:
+            held["made"].since_best += job.step
+            (tmp_path / "sum").write_text(str(held["made"].since_best))
+
+    script(tmp_path, more=more, patience=3)
+    script(tmp_path, "--checkpoint.resume=auto", more=more)
+    assert (tmp_path / "sum").read_text() == str(sum(range(2, 9)))
+
+
+def makes_generator(job, held):
+    if job.step in (2, 5):
+        held["made"] = held.get("made") or (step for step in range(9))
 
 
 def advances_iterator(job, held):
-    if job.step == 5:
-        next(held["iterator"])
+    next(held["iterator"])
 
 
-@pytest.mark.parametrize(
-    ("more", "told"),
-    [(makes_object, r"would lack .*held\['made'\]"), (advances_iterator, r"would change .*held\['iterator'\] twice")],
-)
-def test_what_a_failure_would_lose_is_refused_in_its_step_unless_the_user_gives_it_up(more, told, tmp_path):
-    with pytest.raises(ConfigError, match=told) as refusal:
-        script(tmp_path, more=more)
-    assert (tmp_path / "ran.txt").read_text().split()[-1] == "5"
-    name = re.search(r"\S*held", refusal.value.remedy)[0]
-    assert script(tmp_path, "--checkpoint.resume=auto", f'--elasticity.may_lose=["{name}"]', more=more)[1] == 8
+@pytest.mark.parametrize(("more", "name", "last"), [(makes_generator, "made", 5), (advances_iterator, "iterator", 4)])
+def test_what_cannot_be_carried_stops_only_a_run_that_needs_it(more, name, last, tmp_path):
+    assert script(tmp_path, more=more)[1] == 8
+    with pytest.raises(ConfigError, match=rf"has cost the true \S*held\['{name}'\]"):
+        script(tmp_path / "branch", f"--checkpoint.resume={tmp_path}/step-00000003", more=more)
+    assert (tmp_path / "branch" / "ran.txt").read_text().split()[-1] == str(last)
+    allowed = '--elasticity.may_lose=["script().held"]'
+    assert script(tmp_path / "branch", "--checkpoint.resume=auto", allowed, more=more)[1] == 8
 
 
-def test_an_object_in_a_new_variable_is_refused_once_a_later_step_changes_it(tmp_path):
-    settings = ["--training.steps=9", "--checkpoint.every_steps=9", f"--checkpoint.folder={tmp_path}"]
-    net = nn.Sequential(nn.Linear(2, 1))
+class Curriculum(TensorDataset):
+    repeatable = True
+    scale, length = 1.0, 8
 
-    def train():
-        with ew.join(ew.load_config(None, settings)) as job:
-            model = job.pipeline(net, TensorDataset(torch.ones(8, 2), torch.ones(8, 1)), loss=nn.MSELoss())
-            optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
-            for attempt in job.attempts():
-                with attempt:
-                    model.forward_backward(attempt.micro_batches)
-                    optimizer.step()
-                    of_step = Patience()
-                    of_step.since_best = attempt.step
-                    if attempt.step == 3:
-                        lasting = Patience()
-                    if attempt.step == 6:
-                        lasting.since_best += 1
+    def __getitem__(self, index):
+        x, y = super().__getitem__(index)
+        return self.scale * x, y
 
-    with pytest.raises(ConfigError, match=r"would lack \S*lasting\. "):
-        train()
+    def __len__(self):
+        return self.length
+
+
+def train_on_changing_data(folder, change, *words, repeatable=True):
+    torch.manual_seed(0)
+    net, data = nn.Sequential(nn.Linear(2, 1)), Curriculum(torch.randn(8, 2), torch.randn(8, 1))
+    data.repeatable = repeatable
+    settings = ["--training.steps=6", "--training.train_batch_size=2", "--run.progress=false", "--checkpoint.keep=9"]
+    with ew.join(
+        ew.load_config(None, [*settings, "--checkpoint.every_steps=3", f"--checkpoint.folder={folder}", *words])
+    ) as job:
+        model = job.pipeline(net, data, loss=nn.MSELoss())
+        optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
+        for attempt in job.attempts():
+            with attempt:
+                job.member.engine.wait_saved(60)
+                model.forward_backward(attempt.micro_batches)
+                optimizer.step()
+                change(data, attempt.step)
+    return net[0].weight.tolist()
+
+
+def test_a_change_of_the_dataset_counts_from_the_next_step_on_and_in_a_resumed_run(tmp_path):
+    def change(data, step):
+        data.scale += step in (1, 2, 4)
+
+    whole = train_on_changing_data(tmp_path, change)
+    assert train_on_changing_data(tmp_path / "not ahead", change, repeatable=False) == whole
+    assert train_on_changing_data(tmp_path / "branch", change, f"--checkpoint.resume={tmp_path}/step-00000003") == whole
+
+
+def test_a_change_of_the_datasets_length_stops_the_job(tmp_path):
+    with pytest.raises(ConfigError, match="has changed its length from 8 to 4"):
+        train_on_changing_data(tmp_path, lambda data, _: setattr(data, "length", 4))
 
 
 def test_what_only_serves_the_process_is_not_refused(tmp_path):
