@@ -62,7 +62,7 @@ class ScheduledOptions:
         self._restart()
         total = getattr(self._scheduler, "total_steps", None)
         if isinstance(total, int) and total + 1 < steps:  # the scheduler doesn't step after the last step
-            raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}")
+            raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}, or step it yourself")
         first_state = self._state()
         self.beginning = digest_of(first_state)
         tried = self.at(min(steps, STEPS_TRIED))

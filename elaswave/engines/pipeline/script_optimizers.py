@@ -6,13 +6,15 @@ Read next:
 - `state.zero.imitation` makes the optimizers that the job steps in their place.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 
+from elaswave.base.grouping import grouped
 from elaswave.engines.pipeline.build import is_scheduler
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import Attempt
@@ -21,7 +23,7 @@ from elaswave.engines.pipeline.script_options import ScriptOptions, scheduler_co
 from elaswave.engines.pipeline.script_state import ScriptState
 from elaswave.errors import ConfigError
 from elaswave.state.zero.combined import combined
-from elaswave.state.zero.imitation import PLACE, Imitator
+from elaswave.state.zero.imitation import PLACE, Imitator, check_function
 from elaswave.state.zero.schema import (
     Groups,
     MakeOptimizer,
@@ -59,14 +61,20 @@ class ScriptOptimizers:
         self.state = ScriptState(self._engine, rule, [optimizer for optimizer, _ in given], all_names)
         return rule
 
+    def _script_parameters(self) -> Iterator[tuple[nn.Parameter, int]]:
+        """Yield the parameters of the script's modules that are weights of the job, each with its index."""
+        layers = self._engine.stage.layers.whole
+        for number, module in layers.script_modules.modules.items():
+            given = dict(module.named_parameters())
+            yield from (
+                (given[name], index) for name, index in layers.parameter_table.of_layer(number) if name in given
+            )
+
     def _names_in(self, optimizer: Optimizer) -> dict[Any, str]:
         """Return the name of the weight that each trained parameter of an optimizer is; ConfigError for a stranger."""
         layers = self._engine.stage.layers.whole
         table = layers.parameter_table
-        index_of: dict[int, int] = {}
-        for number, module in layers.script_modules.modules.items():
-            given = dict(module.named_parameters())
-            index_of |= {id(given[name]): index for name, index in table.of_layer(number) if name in given}
+        index_of = {id(parameter): index for parameter, index in self._script_parameters()}
         parameters = [
             (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]
         ]
@@ -113,15 +121,17 @@ class ScriptOptimizers:
 
     def adopt_made(self, rule: UpdateRule) -> UpdateRule:
         """Return the rule of the script's function, with the options of an optimizer that has no real parameters."""
-        optimizer = tiny_optimizer(rule.make, rule.groups)
         layers = self._engine.stage.layers
-        numbers = {
-            each.name: rule.groups.number_of((each.start, each.stop)) for each in layers.parameter_table.parameters
-        }
-        weights = {
-            torch.empty(each.shape, device="meta"): each.name for each in layers.whole.parameter_table.parameters
-        }
-        names = {weight: name for weight, name in weights.items() if numbers[name] in rule.optimizer_groups}
+        wholes = layers.whole.parameter_table.parameters
+        stored = layers.parameter_table.parameters
+        numbers = {weight.name: rule.groups.number_of((weight.start, weight.stop)) for weight in stored}
+        by_group = grouped(
+            (numbers[wholes[index].name], each) for each, index in dict(self._script_parameters()).items()
+        )
+        check_function(rule.make, rule.groups.options, [by_group.get(n, ()) for n in range(len(rule.groups.options))])
+        optimizer = tiny_optimizer(rule.make, rule.groups)
+        trained = (weight for weight in wholes if numbers[weight.name] in rule.optimizer_groups)
+        names = {torch.empty(weight.shape, device="meta"): weight.name for weight in trained}
         optimizer.state.clear()
         for index, group in enumerate(optimizer.param_groups):
             group["params"] = [weight for weight in names if rule.optimizer_groups[numbers[names[weight]]] == index]

@@ -112,7 +112,7 @@ class ScriptOptions:
         self._check_groups()
         is_stale = record.step != step - 1
         if self._schedule is not None:
-            has_other_plan = not is_stale and record.plan not in (None, self._plan_of(record.step))
+            has_other_plan = not is_stale and record.plan and record.plan != self._plan_of(record.step)
             if self.scheduler is None:
                 self._check_scheduled_rates()
             if is_stale or has_other_plan or self.scheduler is None:
@@ -121,8 +121,8 @@ class ScriptOptions:
             elif record.step:
                 self._step_scheduler(was_cut=was_cut)
             record.position = self._position()
-            is_on_plan = self.scheduler is None or _rates(self.optimizer.param_groups) == self._plan_of(step)[1]
-            record.plan = self._plan_of(step) if is_on_plan else None
+            plan = self._plan_of(step)
+            record.plan = plan if _rates(self.optimizer.param_groups) == plan[1] else None
         if record.made_with not in (None, self._made_with):
             self._undone = [*self._undone_changes(record.made_with)]
         record.step, record.made_with = step, self._made_with
@@ -134,10 +134,11 @@ class ScriptOptions:
             self.record.step += 1
             self._step_scheduler(is_last=True)
 
-    def _plan_of(self, step: int) -> tuple[str, tuple[float, ...]] | None:
-        return (self._schedule.beginning, _rates(self._rule.options(step))) if self._schedule and step else None
+    def _plan_of(self, step: int) -> tuple[str, tuple[float, ...]]:
+        assert self._schedule is not None
+        return self._schedule.beginning, _rates(self._rule.options(step))
 
-    def _position(self) -> tuple[float, ...]:
+    def _position(self) -> tuple[float | None, ...]:
         """Return numbers that change when the scheduler is stepped; its rates, unless it shows what it counts."""
         numbers = _numbers_of(self.scheduler)
         return tuple(map(numbers.get, self._counters)) or _rates(self.optimizer.param_groups)
@@ -233,9 +234,8 @@ class ScriptOptions:
     def _try_out(self, options: Options) -> None:
         """Raise ConfigError if the optimizer needs more with these options than the job has found at its start."""
         rule = self._rule
-        for number, names in enumerate(state_names(rule, options)):
-            schema = rule.schemas_by_index.get(number, rule.schema)
-            if new := sorted(names - schema.kinds.keys() - schema.scalars.keys()):
+        for number, (names, first) in enumerate(zip(state_names(rule, options), state_names(rule), strict=True)):
+            if new := sorted(names - first):
                 why = f"the optimizer keeps {new[0]!r} only since the script has changed it; {SET_EARLIER}"
                 raise ConfigError("param_groups", number, why)
             if self._imitator and number not in rule.groups.whole and not self._imitator.agrees_with_flat(number):

@@ -6,6 +6,7 @@ script writes there during the training, so that is refused.
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from itertools import zip_longest
 from typing import Any, NoReturn
 
 import torch
@@ -36,10 +37,10 @@ OWN_STEP = (
 HOOKED = "has hooks on its steps, but steps are made on parts of the weights here; use callbacks of the job"
 
 
-def state_names(rule: UpdateRule, options: Options) -> list[set[str]]:
+def state_names(rule: UpdateRule, options: Options = ()) -> list[set[str]]:
     """Return the names in the state that each group of a rule's optimizer keeps for a parameter, with these options."""
     optimizer = tiny_optimizer(rule.make, rule.groups)
-    for group, given in zip(optimizer.param_groups, options, strict=True):
+    for group, given in zip_longest(optimizer.param_groups, options, fillvalue={}):
         group.update(given)
         for dummy in group["params"]:
             dummy.grad = torch.zeros_like(dummy)
@@ -65,6 +66,7 @@ class ScriptState:
         layers = engine.stage.layers
         self._indices = {weight.name: index for index, weight in enumerate(layers.whole.parameter_table.parameters)}
         self._slices = grouped((weight.name, weight) for weight in layers.parameter_table.parameters)
+        self._kept = state_names(rule)
         self._views = list[StateView]()
         self._given = dict[Any, State]()  # what the optimizers had when the loop began, until a step is committed
         self._hooks = list[RemovableHandle]()
@@ -193,7 +195,6 @@ class ScriptState:
         tensors = member.body.gather(kinds, only) if kinds else {}
         self._engine.migration.await_shard()
         cohorts, _ = Stepper(rule, ()).cohorts(self._engine.shards.optimizer.state(member.step).scalars, ())
-        kept = state_names(rule, rule.options(max(1, member.step)))
         for key in (key for key in keys if key not in self._read):
             span, group, stored_as = self._place_of(self._names[key])
             scalars = next((cohort.scalars for cohort in cohorts if intersect(cohort.ranges, [span])), {FRESH: True})
@@ -203,7 +204,7 @@ class ScriptState:
                     if (stored := f"{group}.{name}") in scalars:
                         state[name] = scalars[stored] if dtype is None else torch.tensor(scalars[stored], dtype=dtype)
                 index = 0 if only is not None else self._indices[self._names[key]]
-                state |= {name: tensors[kind][index] for name, kind in stored_as.items() if name in kept[group]}
+                state |= {name: tensors[kind][index] for name, kind in stored_as.items() if name in self._kept[group]}
             self._read[key] = state, _digest(state)
 
 
@@ -246,7 +247,7 @@ class StateView(MutableMapping[Any, State]):
         for key in (*self._keys, *self._own):
             del self[key]
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> str | tuple[Any, ...]:
         return defaultdict(dict, self._all()).__reduce__()
 
     def __repr__(self) -> str:

@@ -9,8 +9,9 @@ import copy
 import math
 import weakref
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import torch
@@ -19,7 +20,17 @@ from torch.optim import Optimizer
 
 from elaswave.base.device import is_lack_of_memory
 from elaswave.base.foreign_code import signature_of
-from elaswave.state.zero.schema import TRIAL_RATE, Options, eagerly, options_of, refuse, trial_shape
+from elaswave.errors import ConfigError
+from elaswave.state.zero.schema import (
+    TRIAL_RATE,
+    MakeOptimizer,
+    Options,
+    eagerly,
+    options_of,
+    refuse,
+    trial_shape,
+    with_options,
+)
 
 PLACE = "place_in_group"  # attribute of a parameter that is stepped as the script's one with this index in its group
 ATTRIBUTES = "attributes of the optimizer"  # an option of the first group: those that the script has changed
@@ -112,7 +123,7 @@ class Imitator:
     ) -> Group:
         """Step a parameter and its state as the script's one at a place in a group; return that group afterwards."""
         original = self._originals[number][place]
-        with _borrowed(original, parameter.data):
+        with _borrowed([original], [parameter.data]):
             own = self._make(self._only(number, groups, [original], [place]), has_originals=True)
             own.state[original].update(state)
             original.grad = parameter.grad
@@ -169,17 +180,14 @@ class Imitator:
         return own is not None and ours is not None and torch.allclose(ours, own, 0, 0, equal_nan=True)
 
     def _small_shapes(self, number: int) -> Shapes:
-        dims = {place: self._originals[number][place].dim() for place in self._trained[number]}
-        return {place: (*[2] * (count - 2), *[TRIAL_LENGTH] * min(count, 2)) for place, count in dims.items()}
+        return {place: _small_shape(self._originals[number][place].dim()) for place in self._trained[number]}
 
     def _own_result(self, number: int, shapes: Shapes) -> torch.Tensor | None:
         """Return the weights after the optimizer's own steps with noise, on the script's parameters of a group."""
         originals = self._originals[number]
         values, *gradients = _noise(shapes.values())
         by_place = dict(zip(shapes, values, strict=True))
-        with ExitStack() as stack:
-            for place, original in enumerate(originals):
-                stack.enter_context(_borrowed(original, by_place.get(place, torch.zeros(1))))
+        with _borrowed(originals, [by_place.get(place, torch.zeros(1)) for place in range(len(originals))]):
             groups = self._only(number, self._trial_options(), (), ())
             groups[number] = {**self._trial_options()[number], "params": originals}
             make = partial(self._make, groups, has_originals=True)
@@ -222,6 +230,30 @@ class Imitator:
         return tuple(groups)
 
 
+def check_function(make: MakeOptimizer, options: Options, originals: Sequence[Sequence[nn.Parameter]]) -> None:
+    """Raise ConfigError if a function's optimizer would step the script's parameters otherwise than the job's own.
+
+    `originals` has the script's parameters of each group, and `options` its options.
+    """
+    listed = [parameter for group in originals for parameter in group]
+
+    def result_on(parameters: Sequence[nn.Parameter]) -> torch.Tensor | None:
+        values, *gradients = _noise([_small_shape(parameter.dim()) for parameter in listed])
+        remaining = iter(parameters)
+        groups = with_options([[*islice(remaining, len(group))] for group in originals], options)
+        with _borrowed(parameters, values):
+            return _result(partial(make, groups), parameters, gradients)
+
+    ours = result_on([nn.Parameter(torch.zeros(1)) for _ in listed]) if listed else None
+    if ours is not None and ((own := result_on(listed)) is None or not torch.allclose(ours, own, 0, 0, equal_nan=True)):
+        why = "makes an optimizer that knows the script's parameters, but gets others; hand over the optimizer itself"
+        raise ConfigError("job.shard", "a function", why)
+
+
+def _small_shape(dims: int) -> tuple[int, ...]:
+    return *[2] * (dims - 2), *[TRIAL_LENGTH] * min(dims, 2)
+
+
 def _lists_in(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> set[str]:
     """Return the names of a group's lists with an entry for each parameter; `betas` is none, as its default shows."""
     lists = {
@@ -238,17 +270,19 @@ def _holds(value: object, kinds: type | tuple[type, ...]) -> bool:
 
 
 @contextmanager
-def _borrowed(parameter: nn.Parameter, values: torch.Tensor) -> Generator[None]:
-    """Give a parameter of the script other values, and no gradient, within this context."""
-    data, gradient = parameter.data, parameter.grad
-    parameter.grad = None
-    parameter.data = values
+def _borrowed(parameters: Sequence[nn.Parameter], values: Sequence[torch.Tensor]) -> Generator[None]:
+    """Give parameters of the script other values, and no gradients, within this context."""
+    own = [(parameter, parameter.data, parameter.grad) for parameter in parameters]
     try:
+        for parameter, data in zip(parameters, values, strict=True):
+            parameter.grad = None
+            parameter.data = data
         yield
     finally:
-        parameter.grad = None
-        parameter.data = data
-        parameter.grad = gradient
+        for parameter, data, gradient in own:
+            parameter.grad = None
+            parameter.data = data
+            parameter.grad = gradient
 
 
 def _noise(shapes: Iterable[Sequence[int]]) -> list[list[torch.Tensor]]:

@@ -129,8 +129,10 @@ class Stepper:
                 left = runs[number]
                 if rule.wholes:
                     left = _copy_results(rule, tensors, start and [start[0], gradient, *start[1:]], left)
-                if index not in stepped or any(map(len, left)):
+                if index not in stepped:
                     stepped[index] = step_block(rule, tensors, gradient, update.scale, left, options, cohort)
+                elif any(map(len, left)):
+                    step_block(rule, tensors, gradient, update.scale, left, options, cohort, finds_scalars=False)
             if looks:
                 looks[1](ranges, tensors)
             if is_copied:
@@ -256,8 +258,10 @@ def step_block(
     runs: Runs,
     options: Options,
     cohort: Cohort,
+    *,
+    finds_scalars: bool = True,
 ) -> Scalars:
-    """Step a cohort's `runs` of one block, and return the scalars after the step."""
+    """Step a cohort's `runs` of one block, and return the scalars after the step if it `finds_scalars`."""
     if rule.steps_shards:
         optimizer = rule.shard_optimizer
         optimizer.state.clear()
@@ -265,14 +269,14 @@ def step_block(
             sentinel: {} for group in optimizer.param_groups for sentinel in group["params"]
         }
     else:
-        optimizer, views = _optimizer_of_block(rule, tensors, as_float(gradient) * scale, runs)
+        optimizer, views = _optimizer_of_block(rule, tensors, as_float(gradient) * scale, runs, finds_scalars)
     _bind(optimizer, rule, views, cohort.scalars, options)
     if rule.steps_shards:
         cast(Any, optimizer).step_shard((tensors[MASTER], tensors, gradient), runs, scale)
     else:
         optimizer.step()
         _copy_back_replaced(optimizer, views)
-    return _read_scalars(optimizer, rule, views)
+    return _read_scalars(optimizer, rule, views) if finds_scalars else {}
 
 
 def step_whole(
@@ -299,7 +303,7 @@ def step_whole(
 
 
 def _optimizer_of_block(
-    rule: UpdateRule, tensors: Tensors, gradient: torch.Tensor, runs: Runs
+    rule: UpdateRule, tensors: Tensors, gradient: torch.Tensor, runs: Runs, finds_scalars: bool
 ) -> tuple[torch.optim.Optimizer, dict[nn.Parameter, Tensors]]:
     """Make an optimizer whose parameters are the `runs` of a block, and return it with their views of the state."""
     views: dict[nn.Parameter, Tensors] = {}
@@ -313,6 +317,8 @@ def _optimizer_of_block(
             parameter.grad = gradient[first:last]
             views[parameter] = {name: tensor[first:last] for name, tensor in state.items()}
             groups[-1].append(parameter)
+        if number in rule.groups.whole and not finds_scalars:
+            continue  # its step may borrow a parameter of the script, with which passes compute beside later blocks
         # One dummy element for each group keeps the group's scalars, even if the block has no part of the group.
         sentinel = nn.Parameter(torch.zeros(rule.groups.dummy_shapes[number], dtype=torch.float32))
         sentinel.grad = torch.zeros_like(sentinel)

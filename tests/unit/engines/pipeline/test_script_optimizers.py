@@ -336,3 +336,9 @@ def test_an_optimizer_that_fails_the_trial_is_refused_also_when_it_is_changed():
     )
     with pytest.raises(ConfigError, match="tells this group's parameters apart"):
         later.in_job()
+
+
+def test_a_function_whose_optimizer_would_know_the_scripts_parameters_is_refused():
+    script = Script(by_attribute)
+    with pytest.raises(ConfigError, match="hand over the optimizer itself"):
+        script.in_job(make=lambda groups: Knows(groups, script.optimizer.factor_of))
