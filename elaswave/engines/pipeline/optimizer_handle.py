@@ -214,12 +214,13 @@ class OptimizerHandle:
             Damaged: state is corrupted. `with attempt:` restores it from a snapshot.
             ConfigError: the script has replaced a gradient, or has changed its optimizer's state or parameters.
         """
-        self.model.stand_ins.check_and_withdraw()
-        if self.of_script is not None:
-            self.options_digest = self.of_script.take_options()
-        finish_step(self._engine.member)
-        if self.of_script is not None:
-            self.of_script.state.show_counters()
+        with self.model.paused():
+            self.model.stand_ins.check_and_withdraw()
+            if self.of_script is not None:
+                self.options_digest = self.of_script.take_options()
+            finish_step(self._engine.member)
+            if self.of_script is not None:
+                self.of_script.state.show_counters()
 
     def put_state_into(self, shard: ShardedOptimizer) -> None:
         """Give a new job's shard the state that the script's optimizers have, if any. Collective."""

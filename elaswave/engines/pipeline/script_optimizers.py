@@ -71,7 +71,7 @@ class ScriptOptimizers:
             )
 
     def _names_in(self, optimizer: Optimizer) -> dict[Any, str]:
-        """Return the name of the weight that each trained parameter of an optimizer is; ConfigError for a stranger."""
+        """Return the name of the weight that each parameter of an optimizer is, if any; ConfigError for a stranger."""
         layers = self._engine.stage.layers.whole
         table = layers.parameter_table
         index_of = {id(parameter): index for parameter, index in self._script_parameters()}
@@ -92,20 +92,23 @@ class ScriptOptimizers:
                     "make the optimizer of parameters of the modules given to job.pipeline, or of what that returned"
                 )
                 raise ConfigError("optimizer", type(optimizer).__name__, f"{problem}; {remedy}")
-        return {each: table.parameters[index_of[id(each)]].name for _, each in parameters if each.requires_grad}
+        return {each: table.parameters[index_of[id(each)]].name for _, each in parameters}
 
     def _rule_of(
         self, optimizer: Optimizer, schedule: Any, names: dict[Any, str], is_one_of_several: bool
     ) -> UpdateRule:
-        """Return the rule of one optimizer, whose trained parameters are the weights of these `names`."""
+        """Return the rule of one optimizer, whose parameters are the weights of these `names`."""
         places = [
             {names[each]: place for place, each in enumerate(group["params"]) if each in names}
             for group in optimizer.param_groups
         ]
         numbers = {name: number for number, of_group in enumerate(places) for name in of_group}
         stored = self._engine.stage.layers.parameter_table.parameters  # with groups of workers, these are slices
+        # A frozen weight is in its group, as it may be unfrozen; it is not among those that identify the group.
+        trained = {name: numbers[name] for each, name in names.items() if each.requires_grad} or numbers
         groups = replace(
             make_groups(stored, [numbers.get(weight.name) for weight in stored], options_of(optimizer)),
+            whole_spans=make_groups(stored, [trained.get(x.name) for x in stored], options_of(optimizer)).whole_spans,
             attributes={name: {PLACE: places[number][name]} for name, number in numbers.items()},
         )
         imitator = Imitator(optimizer, [[*of_group.values()] for of_group in places])

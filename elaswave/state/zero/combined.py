@@ -85,7 +85,7 @@ def sharing_state(
             stored_as[name] = name if kinds.get(name) == dtype else next(free, new)
             kinds[stored_as[name]] = dtype
         placed[number] = replace(schemas[number], stored_as=stored_as)
-    numbers = {parameter.name: groups.number_of((parameter.start, parameter.stop)) for parameter in parameters}
+    numbers = {each.name: groups.number_of((each.start, each.stop)) for each in parameters if each.is_trained}
     meanings = sorted((name, [*placed[number].stored_as.items()]) for name, number in numbers.items() if number >= 0)
     schema = Schema(
         optimizer=schemas[0].optimizer,
