@@ -219,6 +219,7 @@ class OptimizerHandle:
             if self.of_script is not None:
                 self.options_digest = self.of_script.take_options()
             finish_step(self._engine.member)
+            self.model.stage.loss.give_gradients(self._engine.member.step)
             if self.of_script is not None:
                 self.of_script.state.show_counters()
 

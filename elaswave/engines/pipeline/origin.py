@@ -172,7 +172,7 @@ class OriginChooser:
             loader.begin(self._optimizer.model.batches.course)
             choose_denormals(self._member, Denormals.AUTO)
             align_buffers(layers, self._member.world(), reports.buffer_reports)
-            align_weights(layers.whole, self._member.world(), reports.buffer_reports)
+            align_weights(layers.whole, self._stage.loss.own_parameters(), self._member.world(), reports.buffer_reports)
             shards.optimizer.initialise(
                 _initial_weights(layers, self._member.world(), shards.layout.ranges(shards.index))
             )
