@@ -262,10 +262,12 @@ def first_stage(
     """A stage with all these layers for `Vectors`, at the start of a job."""
     stage = whole_stage(Layers(layers, seed=0, loss=loss), source=Vectors(), **options)
     stage.may_be_cut, stage.trial_step = may_be_cut, 1
+    stage.follow_script()
     return stage
 
 
 def loss_with_cuts(stage: Stage, *cuts: int, step: int = 1) -> float:
     """The summed loss of a micro-batch, whose gradients are added to the stage's sums."""
     way = [(0, *segment) for segment in pairwise([0, *cuts, stage.layers.num_layers])]
-    return compute([stage], way, 0, step=step) * stage.loss.targets_per_step
+    with stage.computing(step):
+        return compute([stage], way, 0, step=step) * stage.loss.targets_per_step

@@ -11,8 +11,8 @@ from typing import Any, Self
 import torch
 from torch import nn
 
+from elaswave.engines.pipeline.execution.copying import copy_of
 from elaswave.engines.pipeline.execution.loss import MicroBatchMean
-from elaswave.engines.pipeline.execution.module_copies import copy_of
 from elaswave.engines.pipeline.models.corrections import ModelWithTies
 from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, keep_attributes, use_keyed_dropouts
 from elaswave.errors import ConfigError

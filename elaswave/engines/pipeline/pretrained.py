@@ -12,15 +12,15 @@ from functools import cached_property, partial
 from typing import Any
 
 import torch
-from torch import nn
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 
 from elaswave.base.log import log
 from elaswave.engines.pipeline.data.torch_dataset import Collate
+from elaswave.engines.pipeline.execution.copying import copy_of, note_origins, shared_parts
 from elaswave.engines.pipeline.execution.experts import biases_of
-from elaswave.engines.pipeline.execution.module_copies import ScriptLayer, copy_of, model_error
+from elaswave.engines.pipeline.execution.module_copies import ScriptLayer, model_error
 from elaswave.engines.pipeline.models.comparison import OTHER_VALUES, Probe, separates_documents, shifted
 from elaswave.engines.pipeline.models.cutting import (
     IGNORED_LABEL,
@@ -71,15 +71,12 @@ class LoadedLM(CutLM):
         except MODEL_ERRORS as error:
             why = f"is no causal language model that takes input_ids, attention_mask and labels: {error}"
             raise model_error(model, why) from error
-        self.parts, has_its_loss = probe.first_right_cut(
-            cuts, lambda parts, name: self._cut(parts, name).module, "model"
-        )
-        self._layers = [self._cut(self.parts, name) for name in self.parts.layers]
+        self._kept = {*biases_of(model), *(weight for weight in model.parameters() if weight.requires_grad)}
+        self.parts, has_its_loss = probe.first_right_cut(cuts, self._cut, "model")
+        self._layers = [*map(self._script_layer, self.parts.layers)]
         model.train(modes[self.whole_model])
         for module, mode in modes.items():
             module.training = mode
-        for layer in self._layers:
-            layer.copy_modes()
         if checks_loss and not has_its_loss:
             raise model_error(model, OTHER_VALUES)
 
@@ -117,20 +114,21 @@ class LoadedLM(CutLM):
         }
         return json.loads(json.dumps(description, default=lambda x: sorted(x) if isinstance(x, set) else str(x)))
 
-    def _cut(self, parts: PartNames, name: str) -> ScriptLayer:
+    def _script_layer(self, name: str) -> ScriptLayer:
+        originals = [*map(self.whole_model.get_submodule, self.parts.modules_of(name))]
+        cut = partial(self._cut, self.parts, name)
+        return ScriptLayer(cut(), name, originals, self.whole_model, cut)
+
+    def _cut(self, parts: PartNames, name: str) -> ModuleLayer:
         """Make the layer `name`, which shares its weights with the script's model; frozen ones become buffers."""
-        originals = {path: self.whole_model.get_submodule(path) for path in parts.modules_of(name)}
-        copies = {path: copy_of(module, lambda same: same, shares_buffers=True) for path, module in originals.items()}
-        layer = ModuleLayer(shell_of(self.whole_model, parts, name, copies), name, parts)
-        frozen_to_buffers(layer, excepted=biases_of(layer))
-        original = self.whole_model.get_submodule(name)
-        pairs = [(module, original.get_submodule(path)) for path, module in layer.named_modules()]
-        return ScriptLayer(layer, name, list(originals.values()), partial(_copy_modes, pairs))
-
-
-def _copy_modes(pairs: Sequence[tuple[nn.Module, nn.Module]]) -> None:
-    for copied, original in pairs:
-        copied.training = original.training
+        part_named = self.whole_model.get_submodule
+        paths = parts.modules_of(name)
+        copies = {path: copy_of(part_named(path), lambda same: same, shares_buffers=True) for path in paths}
+        memo = shared_parts(self.whole_model, skipped=[*map(part_named, (*paths, *parts.blocks))])
+        layer = ModuleLayer(shell_of(self.whole_model, parts, name, copies, memo=memo), name, parts)
+        note_origins(memo)
+        frozen_to_buffers(layer, excepted=self._kept)
+        return layer
 
 
 def token_collator(model: LoadedLM, dataset: object, collate: Collate | None) -> Collate | None:

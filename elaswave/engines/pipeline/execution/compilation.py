@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from elaswave.base.device import is_lack_of_memory
+from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.core.liveness import SHAPES_MAX
 from elaswave.engines.pipeline.execution.modules import tensors_in
@@ -101,14 +102,23 @@ class LayerCompiler:
             why = f"layer {name} gets inputs of more than {SHAPES_MAX} shapes, and each takes a compilation"
             raise ConfigError(SETTING, True, f"{why}; pad the batches to fewer lengths, or leave this out")
         dynamo = self._dynamo
+        try:
+            try:
+                return self._call_compiled(forward, args, named)
+            except dynamo.exc.FailOnRecompileLimitHit:  # each value of a number that changes has its own code
+                log.info(f"layer {name} is compiled again and again; keep the numbers that change in buffers")
+                torch.compiler.reset()
+                return self._call_compiled(forward, args, named)
+        except (dynamo.exc.TorchDynamoException, dynamo.exc.FailOnRecompileLimitHit) as error:
+            why = f"layer {name} can't be compiled as one graph ({_cause_of(error)})"
+            raise ConfigError(SETTING, True, f"{why}; see docs/pipeline.md, or leave this out") from error
+
+    def _call_compiled(self, forward: Callable[..., Any], args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        dynamo = self._dynamo
         with dynamo.config.patch(self._settings), ExitStack() as stack:
             dynamo.callback_handler.register_start_callback(self._on_compile)
             stack.callback(dynamo.callback_handler.remove_start_callback, self._on_compile)
-            try:
-                return self._compiled(forward, *args, **named)
-            except (dynamo.exc.TorchDynamoException, dynamo.exc.FailOnRecompileLimitHit) as error:
-                why = f"layer {name} can't be compiled as one graph ({_cause_of(error)})"
-                raise ConfigError(SETTING, True, f"{why}; see docs/pipeline.md, or leave this out") from error
+            return self._compiled(forward, *args, **named)
 
 
 def _call(forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:

@@ -1,11 +1,7 @@
-"""Copies of the script's modules for computation: they have their own modes, buffers and attributes, but its hooks."""
+"""The modules that a script has listed as layers, and what the copies that compute in their place must fulfil."""
 
-import copy
 import hashlib
-import inspect
-from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from types import TracebackType
 from typing import Any, NamedTuple, Self
@@ -19,18 +15,10 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.overrides import TorchFunctionMode
 
 from elaswave.base.tensor_blocks import ALIGNMENT
-from elaswave.engines.pipeline.models.cutting import ModuleLayer
 from elaswave.engines.pipeline.models.transformer import FROZEN, NEEDS_VALUES, marked
 from elaswave.errors import ConfigError
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import digest_of_all
-
-HOOKS = (
-    "_forward_pre_hooks", "_forward_pre_hooks_with_kwargs",
-    "_forward_hooks", "_forward_hooks_with_kwargs", "_forward_hooks_always_called",
-    "_backward_pre_hooks", "_backward_hooks",
-)  # fmt: skip
-
 
 ABSENT = "_elaswave_absent"
 """Name of the attribute that marks a script's module of which this worker lacks some weights; a copy for computation
@@ -40,61 +28,19 @@ doesn't have it."""
 class ScriptLayer(NamedTuple):
     """A layer that was cut from a model of the script. It shares parameters, buffers and hooks with its `originals`.
 
-    If `module` is a copy, `copy_modes` gives it the modes that the script has set by now.
+    Attributes:
+        whole: the script's model, if `module` is a copy of a part of it.
+        cut_again: makes such a copy of the model as it is by now.
     """
 
     module: nn.Module
     name: str
     originals: Sequence[nn.Module]
-    copy_modes: Callable[[], None] = lambda: None
+    whole: nn.Module | None = None
+    cut_again: Callable[[], nn.Module] | None = None
 
-
-def copy_of(
-    module: nn.Module,
-    replace: Callable[[nn.Parameter], nn.Parameter],
-    *,
-    originals: Sequence[nn.Module] = (),
-    shares_buffers: bool = False,
-) -> nn.Module:
-    """Return a copy of a module that shares its hooks, including later ones; `replace` gives the copy's parameters."""
-    inside = {id(submodule) for submodule in module.modules()}
-    memo: dict[int, Any] = {id(original): replace(original) for original in module.parameters()}
-    if shares_buffers:
-        memo |= {id(buffer): buffer for buffer in module.buffers()}
-    for submodule in (*module.modules(), *originals):
-        for name in HOOKS:
-            hooks = vars(submodule).get(name)
-            if hooks is None:
-                continue
-            # Hooks that are bound to a part of the module are copied with it; all others are shared.
-            outside = {id(hook): hook for hook in hooks.values() if not inside & _bound_to(hook)}
-            memo |= outside
-            if len(outside) == len(hooks):
-                memo[id(hooks)] = hooks
-        memo |= {id(value): value.detach() for _, value in derived_tensors(submodule)}
-    copied = copy.deepcopy(module, memo)
-    vars(copied).pop(ABSENT, None)
-    for submodule in (*module.modules(), *(module.around if isinstance(module, ModuleLayer) else ())):
-        _compile_alike(submodule, memo.get(id(submodule), submodule))
-    for submodule in copied.modules():
-        if submodule._is_full_backward_hook is None:  # so that a full backward hook works if one is registered later
-            submodule._is_full_backward_hook = True
-    return copied
-
-
-def _compile_alike(module: nn.Module, copied: nn.Module) -> None:
-    """Compile the copy of a module on which `compile()` was called, with the same options; `deepcopy` drops that."""
-    compiled = module._compiled_call_impl
-    if not inspect.isfunction(compiled) or copied._compiled_call_impl is not None:
-        return
-    # torch keeps the options only in the decorator that has wrapped the module's call.
-    decorator = inspect.getclosurevars(compiled).nonlocals.get("self")
-    if not callable(decorator):
-        why = (
-            "its compile() can't be repeated for a copy with this release of torch; list torch.compile(module) instead"
-        )
-        raise ConfigError("model", type(module).__name__, why)
-    copied._compiled_call_impl = decorator(copied._call_impl)  # type: ignore[bad-assignment]
+    def present(self) -> nn.Module:
+        return self.module if self.cut_again is None else self.cut_again()
 
 
 def with_same_hooks(parameter: nn.Parameter, values: torch.Tensor) -> nn.Parameter:
@@ -115,13 +61,6 @@ def derived_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     for name, value in vars(module).items():
         if isinstance(value, torch.Tensor) and value.grad_fn is not None:
             yield name, value
-
-
-def _bound_to(hook: object) -> set[int]:
-    """Return the ids of the objects that a hook refers to: a method's object, or a partial function's arguments."""
-    if isinstance(hook, partial):
-        return {id(value) for value in (*hook.args, *hook.keywords.values())} | _bound_to(hook.func)
-    return {id(getattr(hook, "__self__", None))}
 
 
 _METHODS = "dim is_complex is_contiguous is_floating_point numel size"
@@ -202,6 +141,7 @@ class ScriptModules:
 
     Attributes:
         originals: by layer, the modules that the script itself calls and saves.
+        listed: by layer, the script's parameters in the order of the table; pruning changes their order in a module.
         loaded_weights: the weights that `load_state_dict` gave for layers without a module, by index of the parameter.
     """
 
@@ -209,14 +149,16 @@ class ScriptModules:
         """Keep the layers that the script has passed as modules, by their number in the model."""
         self.modules = {number: layer.module for number, layer in layers.items()}
         self.originals = {number: layer.originals for number, layer in layers.items()}
+        self.listed = {number: [*module.parameters()] for number, module in self.modules.items()}
         self._names = names
-        self._frozen_digests: dict[int, str] | None = None
+        self._aligned_digest: str | None = None
+        self._first_buffers: dict[str, tuple[nn.Module, str, torch.Tensor]] | None = None
         self.loaded_weights: dict[int, torch.Tensor] = {}
         self._initial: dict[int, torch.Tensor] = {}
         self._has_committed_step = False
 
     def parameters(self) -> list[nn.Parameter]:
-        by_id = {id(parameter): parameter for module in self.modules.values() for parameter in module.parameters()}
+        by_id = {id(parameter): parameter for listed in self.listed.values() for parameter in listed}
         return list(by_id.values())
 
     def keep_initial(self) -> None:
@@ -234,23 +176,35 @@ class ScriptModules:
         """Return the script's initial values of a parameter; writing into them changes what the job starts with."""
         return self._initial.get(id(parameter), parameter.data)
 
-    def buffers(self) -> dict[str, torch.Tensor]:
+    def _present_buffers(self) -> dict[str, tuple[nn.Module, str, torch.Tensor]]:
+        """Return each buffer with its module and its key there, by its name in checkpoints."""
         return {
-            f"{self._names[number]}.{name}": buffer
+            f"{self._names[number]}.{name}": (module.get_submodule(path), key, buffer)
             for number, module in self.modules.items()
             for name, buffer in module.named_buffers()
-            if buffer.numel()
+            for path, _, key in [name.rpartition(".")]
+            if isinstance(buffer, torch.Tensor) and buffer.numel()
         }
+
+    def buffers(self, *, copies: bool = False) -> dict[str, torch.Tensor]:
+        """Return the buffers that workers align and checkpoints hold: those with which the training has begun.
+
+        A new worker has just these. Others, and other shapes, reach it among the script's variables. With
+        `copies`, the script's later changes don't reach the result; frozen weights are never copied.
+        """
+        buffers = {}
+        for name, (owner, key, first) in (self._first_buffers or self._present_buffers()).items():
+            now = owner._buffers.get(key)
+            fits = isinstance(now, torch.Tensor) and (now.shape, now.dtype) == (first.shape, first.dtype)
+            buffers[name] = now if fits else first
+            if copies and key not in vars(owner).get(FROZEN, ()):
+                buffers[name] = buffers[name].clone()
+        return {} if self._first_buffers == {} else buffers
 
     def persistent_buffers(self) -> dict[str, torch.Tensor]:
         """Return the buffers that belong in a state dict, by their names in checkpoints."""
-        kept = {
-            f"{self._names[number]}.{path + '.' if path else ''}{name}"
-            for number, module in self.modules.items()
-            for path, owner in module.named_modules()
-            for name in owner._buffers.keys() - owner._non_persistent_buffers_set
-        }
-        return {name: buffer for name, buffer in self.buffers().items() if name in kept}
+        present = self._present_buffers().items()
+        return {name: buffer for name, (owner, key, buffer) in present if key not in owner._non_persistent_buffers_set}
 
     def buffer_shapes_digest(self) -> str:
         """Return a digest of the buffers' names, dtypes and shapes, which must be equal on all members.
@@ -262,29 +216,19 @@ class ScriptModules:
 
     @property
     def are_buffers_frozen(self) -> bool:
-        return self._frozen_digests is not None
+        return self._aligned_digest is not None
 
     def freeze_buffers(self) -> None:
-        """Record the buffers' digests once all members have the same buffers; they must not change afterwards."""
-        self._frozen_digests = self._digests_by_layer()
+        """Note that this member has the job's buffers; from now on, only the script changes them."""
+        self._first_buffers = self._present_buffers()
+        self._aligned_digest = self.buffers_digest()
 
     def buffers_digest(self) -> str:
-        """Return a digest of the values of all buffers; empty without buffers."""
-        digests = self._frozen_digests or self._digests_by_layer()
-        return digest_of_text(repr(digests)) if digests else ""
-
-    def has_changed_buffers(self, number: int) -> bool:
-        """Return whether the script has changed buffers of a layer since `freeze_buffers`."""
-        if self._frozen_digests is None:
-            return False
-        return self._frozen_digests.get(number) != self._digests_by_layer(number).get(number)
-
-    def _digests_by_layer(self, *numbers: int) -> dict[int, str]:
-        """Return a digest of the buffers of each of these layers, by default of all; none for layers without any."""
-        by_layer = {number: list(self.modules[number].buffers()) for number in numbers or self.modules}
-        return {
-            n: digest_of_text("".join(map(digest_of_tensor, buffers))) for n, buffers in by_layer.items() if buffers
-        }
+        """Return a digest of the values of all buffers when they became the job's; empty without buffers."""
+        if self._aligned_digest is not None:
+            return self._aligned_digest
+        buffers = self.buffers().values()
+        return digest_of_text("".join(map(digest_of_tensor, buffers))) if buffers else ""
 
 
 def digest_of_text(text: str) -> str:
@@ -296,15 +240,16 @@ def digest_of_tensor(tensor: torch.Tensor) -> str:
     return f"{digest_of_all({'bytes': bytes_of(tensor)}):016x}"
 
 
-# A layer must keep nothing from one micro-batch for the next, so that any worker computes the same bits. Some kernels
-# change a tensor without raising its version, such as `functional.batch_norm`, so bytes are compared, too: those of
-# large buffers less and less often.
+# No output may depend on what a layer keeps from an earlier micro-batch, so that any worker computes the same bits.
+# Some kernels change a tensor without raising its version, such as `functional.batch_norm`, so bytes are compared, too:
+# those of large buffers less and less often.
 
+KEEP_NOTHING = "keep nothing from one micro-batch to the next that an output depends on"
 SMALL_BYTES = 1 << 12  # comparing this many bytes takes no longer than the call itself
 
 
-class _WatchedBuffer(NamedTuple):
-    owner_buffers: Mapping[str, torch.Tensor | None]  # in which a forward may put another tensor under `key`
+class WatchedBuffer(NamedTuple):
+    owner_buffers: dict[str, torch.Tensor | None]  # in which a forward may put another tensor under `key`
     key: str
     tensor: torch.Tensor
     path: str
@@ -319,7 +264,7 @@ class ChangeWatch:
         self._num_passes = 0
         self._parameters = list(module.named_parameters())
         self._buffers = [
-            _WatchedBuffer(owner._buffers, key, buffer, f"{path}.{key}" if path else key)
+            WatchedBuffer(owner._buffers, key, buffer, f"{path}.{key}" if path else key)
             for path, owner in module.named_modules()
             for key, buffer in owner._buffers.items()
             if buffer is not None
@@ -327,49 +272,58 @@ class ChangeWatch:
         by_id = {id(buffer.tensor): buffer.tensor for buffer in self._buffers}
         small = [buffer for buffer in by_id.values() if buffer.nbytes <= SMALL_BYTES]
         self._small = _pack_together(small)
-        self._small_at_start = self._small.clone()
-        self._large = [(buffer.tensor, buffer.path) for buffer in self._buffers if buffer.tensor.nbytes > SMALL_BYTES]
-        # Only the bytes of a frozen weight count: PEFT parametrizes it in each forward, which raises its version.
-        frozen = marked(module, FROZEN)
-        self._buffer_versions = [None if buffer.path in frozen else buffer.tensor._version for buffer in self._buffers]
+        self._large = [buffer for buffer in self._buffers if buffer.tensor.nbytes > SMALL_BYTES]
+        self._frozen = {*marked(module, FROZEN)}
         self._large_before: list[torch.Tensor] = []
         self._parameter_versions: list[int] = []
+        self.renew()
+
+    def renew(self, ignored: Sequence[WatchedBuffer] = ()) -> None:
+        """Take the buffers' present values for the right ones, and stop watching the `ignored` buffers."""
+        paths = {buffer.path for buffer in ignored}
+        self._buffers = [buffer for buffer in self._buffers if buffer.path not in paths]
+        self._large = [buffer for buffer in self._large if buffer.path not in paths]
+        self._small_at_start = self._small.clone()
+        # Only the bytes of a frozen weight count: PEFT parametrizes it in each forward, which raises its version.
+        self._buffer_versions = [None if x.path in self._frozen else x.tensor._version for x in self._buffers]
 
     def begin(self) -> None:
         """Count a forward pass; in some passes, save buffers and parameter versions, which `end` compares."""
         self._num_passes += 1
         if self._checks_fully():
-            self._large_before = [bytes_of(buffer).clone() for buffer, _ in self._large]
+            self._large_before = [bytes_of(buffer.tensor).clone() for buffer in self._large]
             self._parameter_versions = [parameter._version for _, parameter in self._parameters]
 
-    def end(self) -> None:
-        """Raise ConfigError if the forward pass since `begin` is found to have changed a buffer or a parameter."""
-        for buffer, version in zip(self._buffers, self._buffer_versions, strict=True):
-            if buffer.owner_buffers.get(buffer.key) is not buffer.tensor or version not in (
-                None,
-                buffer.tensor._version,
-            ):
-                raise self._change_error(f"buffer {buffer.path}")
+    def end(self) -> list[WatchedBuffer]:
+        """Return the buffers that the pass since `begin` is found to have changed; raise ConfigError for a weight."""
+        changed = [
+            buffer
+            for buffer, version in zip(self._buffers, self._buffer_versions, strict=True)
+            if buffer.owner_buffers.get(buffer.key) is not buffer.tensor
+            or version not in (None, buffer.tensor._version)
+        ]
         compares_small = self._checks_fully() or self._small.is_cpu  # on a device, a comparison would block the host
         if self._buffers and compares_small and not torch.equal(self._small, self._small_at_start):
-            raise self._change_error("buffers")
-        if not self._checks_fully():
-            return
-        for (buffer, path), before in zip(self._large, self._large_before, strict=True):
-            if not torch.equal(bytes_of(buffer), before):
-                raise self._change_error(f"buffer {path}")
-        for (path, parameter), version in zip(self._parameters, self._parameter_versions, strict=True):
-            if parameter._version != version:
-                raise self._change_error(f"parameter {path}", "; to shorten its rows, use nn.Embedding(max_norm=...)")
-        self._large_before = []
+            changed += filter(self._differs_from_start, self._buffers)
+        if self._checks_fully():
+            for (path, parameter), version in zip(self._parameters, self._parameter_versions, strict=True):
+                if parameter._version != version:
+                    remedy = "to shorten its rows, use nn.Embedding(max_norm=...)"
+                    why = f"changes its parameter {path} in forward; {KEEP_NOTHING}; {remedy}"
+                    raise ConfigError("model", f"layer {self._name}", why)
+            pairs = zip(self._large, self._large_before, strict=True)
+            changed += [buffer for buffer, before in pairs if not torch.equal(bytes_of(buffer.tensor), before)]
+            self._large_before = []
+        return changed
+
+    def _differs_from_start(self, buffer: WatchedBuffer) -> bool:
+        start = buffer.tensor.data_ptr() - self._small.data_ptr()
+        span = slice(start, start + buffer.tensor.nbytes)
+        return 0 <= start < len(self._small) and not torch.equal(self._small[span], self._small_at_start[span])
 
     def _checks_fully(self) -> bool:
         """Return whether this pass also checks large buffers and parameters, as passes 1, 2, 4, 8 and so on do."""
         return self._num_passes & (self._num_passes - 1) == 0
-
-    def _change_error(self, subject: str, more: str = "") -> ConfigError:
-        why = f"changes its {subject} in forward; keep nothing from one micro-batch to the next{more}"
-        return ConfigError("model", f"layer {self._name}", why)
 
 
 def _pack_together(buffers: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -383,26 +337,13 @@ def _pack_together(buffers: Sequence[torch.Tensor]) -> torch.Tensor:
     return memory
 
 
-@contextmanager
-def refusing_changes(watches: Sequence[ChangeWatch]) -> Generator[None]:
-    """Raise ConfigError if a forward pass in this context changes buffers or parameters of the watched layers."""
-    for watch in watches:
-        watch.begin()
-    yield
-    for watch in watches:
-        watch.end()
-
-
 def model_error(model: object, why: str) -> ConfigError:
     return ConfigError("model", type(model).__name__, why)
 
 
-def check_layer(model: object, name: str, layer: nn.Module, in_eval: Container[str] = ()) -> None:
-    """Raise ConfigError with advice if a layer can't be trained in a pipeline, for instance with BatchNorm.
-
-    `in_eval` has the names of its modules that stay in `eval()`.
-    """
-    for problem in (*_parameter_problems(layer), *_module_problems(layer, in_eval)):
+def check_layer(model: object, name: str, layer: nn.Module) -> None:
+    """Raise ConfigError with advice if a layer can't be trained in a pipeline, for instance with BatchNorm."""
+    for problem in (*_parameter_problems(layer), *module_problems(layer), *_attribute_problems(layer)):
         raise model_error(model, f"{name}{problem}")
 
 
@@ -418,16 +359,20 @@ def _parameter_problems(layer: nn.Module) -> Iterator[str]:
             yield f".{name} {why}; use register_hook, which sees the gradient of each micro-batch"
 
 
-def _module_problems(layer: nn.Module, in_eval: Container[str]) -> Iterator[str]:
+def module_problems(layer: nn.Module) -> Iterator[str]:
     """Yield why submodules of a layer can't be trained in a pipeline; each text continues the layer's name."""
     for name, module in layer.named_modules():
         path = f".{name}" if name else ""
-        if isinstance(module, _BatchNorm) and not (name in in_eval and module.track_running_stats):
-            remedy = "use LayerNorm, freeze it with eval() before job.pipeline, or use a loop of your own (job.keep)"
+        if isinstance(module, _BatchNorm) and (module.training or not module.track_running_stats):
+            remedy = "use LayerNorm, keep it in eval() from job.pipeline on, or use a loop of your own (job.keep)"
             yield f"{path} ({type(module).__name__}) mixes samples and keeps statistics: {remedy}"
         hooks = module._forward_pre_hooks.values()
         if isinstance(module, _SpectralNorm) or any(isinstance(hook, SpectralNorm) for hook in hooks):
             yield f"{path} improves an estimate in each forward (spectral_norm); use parametrizations.weight_norm"
-        for attribute, _ in derived_tensors(module):
-            if not module._forward_pre_hooks:
-                yield f"{path}.{attribute} was computed from parameters when the layer was made; compute it in forward"
+
+
+def _attribute_problems(layer: nn.Module) -> Iterator[str]:
+    for name, module in layer.named_modules():
+        for attribute, _ in () if module._forward_pre_hooks else derived_tensors(module):
+            path = f".{name}" if name else ""
+            yield f"{path}.{attribute} was computed from parameters when the layer was made; compute it in forward"

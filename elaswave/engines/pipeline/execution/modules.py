@@ -8,7 +8,7 @@ These things work as in torch:
 - With `weight_norm`, `prune` and `parametrizations.orthogonal`, the underlying parameters are trained.
 - Dropout and other random draws depend on seed, step, micro-batch and layer, not on the worker; see `seeding`.
 - A parameter with `requires_grad_(False)` before `job.pipeline` keeps its value.
-- A module in `eval()` stays so; see `modes`.
+- What the script changes in its modules, such as their modes, counts from the next step on; see `following`.
 - A module on which `compile()` was called runs compiled.
 - The gradient of `nn.Embedding(sparse=True)` is made dense.
 - With `nn.Embedding(max_norm=...)`, the rows that a step looks up are renormalised before its update. An evaluation
@@ -18,8 +18,8 @@ These things work as in torch:
 These things are refused:
 
 - A loss that draws random numbers, as it may be computed more than once.
-- Batch norms outside of `eval()`, and other buffers that change in forward, as they would depend on the distribution
-  of work.
+- Batch norms outside of `eval()`, and other state that changes in forward and that an output depends on, as it would
+  depend on the distribution of work.
 - `spectral_norm`, which updates an estimate in each forward pass.
 - `max_norm` on a weight that another layer uses differently, whose worker would not see the renormalised rows.
 - `register_post_accumulate_grad_hook`, as no worker has the accumulated gradient.

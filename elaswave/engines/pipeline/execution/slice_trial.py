@@ -15,8 +15,8 @@ from torch import nn
 from elaswave.base.degrees import Degrees
 from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline.execution.attributes import attributes_of
+from elaswave.engines.pipeline.execution.copying import copy_of
 from elaswave.engines.pipeline.execution.mates import Mates
-from elaswave.engines.pipeline.execution.module_copies import copy_of
 from elaswave.engines.pipeline.execution.modules import cast, tensors_in
 from elaswave.engines.pipeline.execution.parallel_plan import ParallelPlan
 from elaswave.engines.pipeline.execution.slicing import Borders, Slicer

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import nn
@@ -171,6 +171,7 @@ def shell_of(
     name: str,
     substitutes: Mapping[str, nn.Module] | None = None,
     unfilled: Collection[nn.Parameter] = (),
+    memo: dict[int, Any] | None = None,
 ) -> Any:
     """Return a copy of the model that computes only the layer `name`; the other layers pass activations through.
 
@@ -179,6 +180,7 @@ def shell_of(
     Args:
         substitutes: by name, modules to use in place of copies of the layer's submodules.
         unfilled: parameters whose copies get no values, and so take no memory until they are written.
+        memo: that of `deepcopy`, with objects that the copy shares.
     """
     replacements = dict(substitutes or {})
     if not parts.blocks:
@@ -193,7 +195,8 @@ def shell_of(
             replacements[other] = PassThrough()
     for path, replacement in replacements.items():
         keep_attributes(model.get_submodule(path), replacement)
-    memo: dict[int, Any] = {id(model.get_submodule(path)): module for path, module in replacements.items()}
+    memo = {} if memo is None else memo
+    memo |= {id(model.get_submodule(path)): module for path, module in replacements.items()}
     # `enable_input_require_grads` keeps the handles of its hooks, which can't be copied without their module.
     attributes = tree_leaves([vars(model), vars(model.base_model)])
     memo |= {id(value): None for value in attributes if isinstance(value, RemovableHandle)}
@@ -271,7 +274,7 @@ class ModuleLayer(nn.Module):
     """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model.
 
     Attributes:
-        around: that module itself, and the model around it. They compute in this layer's mode.
+        around: that module itself, and the model around it. `train` sets their mode, too.
         own_block: that module if it is a block, or has all blocks; otherwise None.
     """
 
@@ -300,6 +303,15 @@ class ModuleLayer(nn.Module):
         inside = set(self.modules())
         self.around = [part for part in shell.modules() if part not in inside and not isinstance(part, PassThrough)]
 
+    @property
+    def shell(self) -> nn.Module:
+        return self._shell[0]
+
+    def train(self, mode: bool = True) -> Self:
+        for module in self.around:
+            module.training = mode
+        return super().train(mode)
+
     def move_surroundings(self, device: torch.device) -> None:
         """Move the buffers of the model around this layer, such as rotary frequencies, to a device."""
         for part in self.around:
@@ -324,8 +336,6 @@ class ModuleLayer(nn.Module):
         The first layer takes tokens (batch, sequence), or a dict with `input_ids`, and mask or positions. The last one
         gives logits; with the routers' loss, a pair of the logits and that loss, (1,).
         """
-        for module in self.around:
-            module.training = self.training
         if self._is_trunk:
             passed_on = dict(_as_mapping(x))
             received = Activations(passed_on.pop("input_ids"), **passed_on)

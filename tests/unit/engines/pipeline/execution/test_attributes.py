@@ -1,4 +1,4 @@
-"""State in a layer's plain attributes is refused in the first step; caches and values for logs are not."""
+"""State in a layer's attributes is refused in the first step if an output depends on it; caches and notes are not."""
 
 from types import SimpleNamespace
 
@@ -14,6 +14,11 @@ from elaswave.errors import ConfigError
 def counts(state, x):
     state.calls += 1
     return x * min(1.0, state.calls / 50)
+
+
+def counts_far(state, x):
+    state.calls += 1
+    return 2 * x if state.calls > 1000 else x
 
 
 def counts_inside(state, x):
@@ -65,9 +70,7 @@ def layer_that(function):
 
 @pytest.mark.parametrize("cuts", [(), (1, 2)])
 @pytest.mark.parametrize("as_spec", [False, True])
-@pytest.mark.parametrize(
-    "function", [counts, counts_inside, appends, averages, keeps_the_largest, starts_from_data, adds_the_last]
-)
+@pytest.mark.parametrize("function", [counts, counts_far, averages, keeps_the_largest, starts_from_data, adds_the_last])
 def test_a_layer_that_keeps_state_is_refused(function, as_spec, cuts):
     layer = LayerSpec(lambda: layer_that(function)) if as_spec else layer_that(function)
     with pytest.raises(ConfigError, match=r"layer 1.*keep nothing from one micro-batch to the next"):
@@ -89,30 +92,10 @@ def test_a_counter_outside_of_the_layer_is_refused():
         loss_with_cuts(first_stage([Calls(lambda linear, x: linear(counts(outside, x)))]))
 
 
-@pytest.mark.parametrize("function", [caches, logs])
+@pytest.mark.parametrize("function", [caches, logs, counts_inside, appends])
 def test_caches_and_logs_train_as_in_torch_also_if_the_script_calls_the_layer(function):
     net = nn.Sequential(nn.Linear(WIDTH, WIDTH), layer_that(function))
     stage = first_stage(net)
     first = loss_with_cuts(stage, 1)
     assert first == pytest.approx(squared_error(net(Vectors.inputs), Vectors.targets).item())
     assert loss_with_cuts(stage, step=2) == first
-
-
-CHANGES = {
-    "alpha": lambda linear, value: setattr(linear, "alpha", value),
-    "table": lambda linear, value: linear.table.fill_(value),
-    "scale": lambda linear, value: setattr(linear, "scale", torch.tensor(value)),
-}
-
-
-@pytest.mark.parametrize("name", CHANGES)
-def test_a_value_that_the_script_changes_during_the_training_is_refused(name):
-    layer = Calls(lambda linear, x: linear(x) * linear.alpha * linear.table * linear.scale, table=torch.ones(WIDTH))
-    vars(layer.linear).update(alpha=1.0, scale=torch.ones(()))
-    stage = first_stage([layer])
-    first = loss_with_cuts(stage)
-    CHANGES[name](layer.linear, 1.0)
-    assert loss_with_cuts(stage, step=2) == first
-    CHANGES[name](layer.linear, 0.5)
-    with pytest.raises(ConfigError, match=f"the script changes its linear.{name} during the training"):
-        loss_with_cuts(stage, step=3)

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.execution.module_copies import SMALL_BYTES, ChangeWatch, refusing_changes
+from elaswave.engines.pipeline.execution.module_copies import SMALL_BYTES, ChangeWatch
 from elaswave.errors import ConfigError
 
 Write = Callable[[nn.Module], None]
@@ -55,8 +55,10 @@ def passes(layer: nn.Module, number: int) -> int:
     watch = ChangeWatch("1", layer)
     for done in range(number):
         try:
-            with refusing_changes([watch]):
-                layer(torch.ones(1))
+            watch.begin()
+            layer(torch.ones(1))
+            if watch.end():
+                return done
         except ConfigError as error:
             if "keep nothing from one micro-batch to the next" not in str(error):
                 raise

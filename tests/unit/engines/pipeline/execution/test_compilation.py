@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.stages import WIDTH, Calls, Rows, Vectors, compute, hold, same_sums, squared_error, sums_of
+from support.stages import WIDTH, Calls, Rows, Vectors, compute, hold, loss_with_cuts, same_sums, squared_error, sums_of
 from torch import nn
 
 import elaswave as ew
@@ -177,3 +177,15 @@ def test_a_pass_that_compiles_late_gets_the_longest_timeout(monkeypatch):
                 model.forward_backward(attempt.micro_batches)
                 optimizer.step()
     assert limits_s[2] < limits_s[3] == limits_s[0]
+
+
+def test_a_number_that_the_script_anneals_is_compiled_anew_however_often(monkeypatch):
+    monkeypatch.setattr(torch._dynamo.config, "accumulated_recompile_limit", 1)
+    monkeypatch.setattr(compilation, "SHAPES_MAX", 1)
+    layer = Calls(lambda linear, x: linear(x) * linear.scale)
+    stage = of_vectors([layer])
+    stage.follow_script()
+    for step in range(1, 5):
+        layer.linear.scale = 1 / step
+        expected = squared_error(layer(Vectors.inputs), Vectors.targets).item()
+        assert loss_with_cuts(stage, step=step) == pytest.approx(expected)

@@ -1,7 +1,6 @@
 """Any worker builds any layers of a model with the same bits, and knows the shapes of the others without them."""
 
 from functools import partial
-from threading import Lock
 
 import numpy as np
 import pytest
@@ -339,7 +338,7 @@ def test_a_layer_that_is_kept_from_when_it_had_no_values_is_refused():
 
 def test_a_module_that_cannot_be_copied_is_refused():
     layer = nn.Linear(2, 2)
-    layer.lock = Lock()
+    layer.stream = (weight for weight in [layer.weight])
     with pytest.raises(ConfigError, match=r"layer 0 cannot be copied: .*; list a LayerSpec"):
         Layers(With(layer), seed=1).build(0)
 

@@ -93,21 +93,6 @@ def test_a_model_that_is_in_eval_as_a_whole_stays_so(as_spec):
     assert loss_with_cuts(stage) == pytest.approx(plain_loss(layers))
 
 
-@pytest.mark.parametrize("cuts", [(), (1,)])
-@pytest.mark.parametrize("first_mode", [False, True])
-@pytest.mark.parametrize("rate", [0.0, 0.5])
-def test_a_later_change_of_modes_is_refused_if_it_matters(rate, first_mode, cuts):
-    net = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(rate)).train(first_mode)
-    stage = first_stage(net)
-    first = loss_with_cuts(stage, *cuts)
-    net.train(not first_mode)
-    if rate:
-        with pytest.raises(ConfigError, match=r"layer 1.*train\(\) or eval\(\) since the first step"):
-            loss_with_cuts(stage, *cuts, step=2)
-    else:
-        assert loss_with_cuts(stage, *cuts, step=2) == first
-
-
 @pytest.mark.parametrize("trains", [False, True])
 def test_the_modes_of_the_first_step_count(trains):
     net = backbone_and_head()

@@ -1,11 +1,9 @@
-"""What a script lists as modules: told apart by its values, and constant once all members have the same."""
+"""What a script lists as modules: told apart by its values, and aligned between members."""
 
-import pytest
 import torch
 from torch import nn
 
 from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.errors import ConfigError
 
 
 class Noisy(nn.Module):
@@ -30,13 +28,16 @@ def test_buffers_are_told_apart_by_their_values_and_shapes() -> None:
     assert one.persistent_buffers().keys() == {"0.noise"}
 
 
-def test_buffers_that_the_script_changes_while_the_job_trains_are_refused() -> None:
-    layers = layers_of(Noisy(1.0), Noisy(2.0))
-    layers.script_modules.freeze_buffers()
-    layers.script_modules.modules[0].noise += 1
-    layers.build_for_computation(1, torch.float32)
-    with pytest.raises(ConfigError, match=r"changed buffers of layer 0 .*; they must stay constant"):
-        layers.build_for_computation(0, torch.float32)
+def test_workers_align_the_buffers_with_which_the_training_has_begun() -> None:
+    modules = layers_of(layer := Noisy(1.0)).script_modules
+    modules.freeze_buffers()
+    digests = modules.buffers_digest(), modules.buffer_shapes_digest()
+    layer.noise, layer.cache = torch.full((3,), 2.0), torch.ones(5)
+    layer.register_buffer("mask", torch.ones(1))
+    saved = modules.buffers(copies=True)
+    layer.noise += 1
+    assert (modules.buffers_digest(), modules.buffer_shapes_digest()) == digests
+    assert {name: buffer.tolist() for name, buffer in saved.items()} == {"0.noise": [2, 2, 2], "0.cache": [0, 0]}
 
 
 def test_the_job_begins_with_the_values_of_the_script_until_a_step_is_committed() -> None:

@@ -1,5 +1,7 @@
 """A loss that bypasses the layers' outputs is refused in the first step, wherever the cuts are; nothing else is."""
 
+import copy
+
 import pytest
 import torch
 from support.models.random_models import draw_model, loss_sum, runs_in_torch
@@ -52,15 +54,21 @@ def test_a_job_of_one_stage_trains_a_loss_in_a_list_from_its_first_micro_batch_o
 
 @pytest.mark.parametrize(("may_be_cut", "cuts"), [(False, ()), (True, ()), (True, (1, 2))])
 @pytest.mark.parametrize("position", [0, 2])
-def test_a_loss_in_an_attribute_is_refused_as_the_script_never_sees_it(position, may_be_cut, cuts):
+def test_a_loss_in_an_attribute_is_refused_only_if_the_loss_function_looks_for_it(position, may_be_cut, cuts):
     def balanced(linear, x):
         linear.losses = {"balance": linear(x).square().sum()}
         return linear(x)
 
     layers = linears()
     layers[position] = Calls(balanced)
-    with pytest.raises(ConfigError, match=f"layer {position}.*keeps a tensor with a gradient.*{REMEDY}"):
-        loss_with_cuts(first_stage(layers, may_be_cut=may_be_cut), *cuts)
+    loss_with_cuts(first_stage(copy.deepcopy(layers), may_be_cut=may_be_cut), *cuts)
+    layers[position].linear.losses = {}
+
+    def loss(output, targets):
+        return squared_error(output, targets) + sum(layers[position].linear.losses.values())
+
+    with pytest.raises(ConfigError, match=f"layer 2 or the loss.*uses {position}.linear.losses.*{REMEDY}"):
+        loss_with_cuts(first_stage(layers, loss, may_be_cut=may_be_cut), *cuts)
 
 
 def test_a_skip_connection_through_hooks_is_refused():

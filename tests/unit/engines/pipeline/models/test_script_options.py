@@ -10,6 +10,7 @@ from support.lazy import Lazy, needs
 from support.optimizing import run_attempts
 from support.scripts.pretrained_script import make_model, make_samples, train, with_lora
 from support.stages import compute, layers_of, same_sums, sums_of, whole_stage
+from torch.nn.utils import prune
 
 import elaswave as ew
 from elaswave.config import Model
@@ -28,7 +29,7 @@ def config_of(*settings):
     return ew.load_config(None, [*sizes, "--run.progress=false", *settings])
 
 
-def plain_losses(net):
+def plain_losses(net, change=lambda net: None):
     optimizer, losses = SGD(net.parameters()), []
     for _ in range(2):
         loss = net(**BATCH, use_cache=False).loss
@@ -36,6 +37,7 @@ def plain_losses(net):
         optimizer.step()
         optimizer.zero_grad()
         losses.append(loss.item())
+        change(net)
     return pytest.approx(losses, rel=1e-5)
 
 
@@ -81,6 +83,38 @@ def test_a_part_in_eval_stays_so_as_in_torch(kind, path, is_late):
                 losses.append(attempt.loss)
     assert [part.training for part in net.modules()] == [part.training for part in reference.modules()]
     assert losses == plain_losses(reference)
+
+
+LATER_CHANGES = {
+    "mode": lambda net: net.train(),
+    "number": lambda net: setattr(net.model.layers[1].self_attn, "scaling", 30.0),
+    "config": lambda net: setattr(net.config, "num_hidden_layers", 0),
+    "frequencies": lambda net: net.model.rotary_emb.inv_freq.mul_(3),
+    "activation": lambda net: setattr(net.model.layers[0].mlp, "act_fn", torch.nn.Sigmoid()),
+    "pruning": lambda net: prune.l1_unstructured(net.model.layers[0].mlp.down_proj, "weight", 0.9),
+    "adapters": lambda net: net.model.layers[0].self_attn.v_proj.scaling.update(default=100.0),
+}
+
+
+@pytest.mark.parametrize("name", LATER_CHANGES)
+def test_a_change_in_the_loop_takes_effect_as_in_torch(name):
+    net = dropping_all("llama").eval()
+    if name == "adapters":
+        peft = pytest.importorskip("peft")
+        net = peft.get_peft_model(net, peft.LoraConfig(r=2, target_modules=["v_proj"])).get_base_model()
+    reference, unchanged = copy.deepcopy(net), plain_losses(copy.deepcopy(net))
+    losses = []
+    with ew.join(config_of()) as job:
+        model = job.pipeline(net, SAMPLE)
+        optimizer = job.shard(SGD(net.parameters()), model)
+        for attempt in job.attempts():
+            with attempt:
+                model.forward_backward(attempt.micro_batches)
+                optimizer.step()
+                losses.append(attempt.loss)
+                LATER_CHANGES[name](net)
+    assert losses == plain_losses(reference, LATER_CHANGES[name])
+    assert losses != unchanged
 
 
 def test_a_block_that_drops_by_its_own_mode_follows_eval():

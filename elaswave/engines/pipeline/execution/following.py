@@ -1,0 +1,433 @@
+"""Lets the copies that compute follow the script's modules, and these show what the layers note in `forward`.
+
+Before a step's passes, whatever has changed since the last ones is the script's doing. A copy shares nested objects,
+and takes other numbers and buffers as they are; for anything else, the layer is copied again.
+
+Whatever changes during the passes is the layers' own state. If an output depends on it, it is a cache, which
+`trial_pass` checks. Otherwise it is a note. With one worker, the script's module gets its value, and with more an
+`Unknown`.
+
+The vote of each step compares a digest of all this. If workers differ, they tell each other the details, and try
+whether an output depends on a value that not all of them have.
+"""
+
+from collections import deque
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from elaswave.base.user_code import name_of
+from elaswave.engines.pipeline.execution.attributes import DEPTH_MAX, HOOKS, OF_EVERY_MODULE, SIMPLE
+from elaswave.engines.pipeline.execution.code_variables import variables_of
+from elaswave.engines.pipeline.execution.contents import MISSING, Contents, Path, Slot, is_jobs_own, readable, table_of
+from elaswave.engines.pipeline.execution.copying import bound_to, is_shared
+from elaswave.engines.pipeline.execution.module_copies import digest_of_tensor, digest_of_text
+from elaswave.engines.pipeline.execution.trial_pass import passed_aside
+from elaswave.engines.pipeline.execution.unknown import Unknown
+from elaswave.engines.pipeline.models.cutting import ModuleLayer
+from elaswave.errors import ConfigError
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.execution.stage import Stage
+
+Gather = Callable[[Any], list[Any]]  # a JSON value from every worker
+PARTS = ("_modules", "_parameters", "forward")
+MODES = (":modes", "training")
+DIFFERS = (
+    "the script has changed it on some workers only, or to different values, so the result would depend on who "
+    "computes the layer; make the same change on every worker"
+)
+
+
+class Follower:
+    """Keeps a stage's copies equal to the script's modules."""
+
+    def __init__(self, stage: Stage) -> None:
+        """Note the script's objects as they are when its loop begins."""
+        self._stage = stage
+        self._seen = self.look()  # what the copies are equal to
+        self._copies: dict[int, Contents] = {}  # by layer, what it doesn't share
+        self._changed: dict[Path, str] = {}  # each slot that the script has ever changed, with a digest of its value
+        self._unread = set[Path]()  # those that differ between workers, and that no output depends on
+        self._notes = set[Path]()
+        self._caches = set[Path]()
+        self._tried = set[Path]()  # notes, for which all workers have tried their layers
+        self._partial = set[Path]()  # notes that no single copy has whole
+        self._hidden: dict[Path, tuple[Slot, Any, Unknown]] = {}
+        self._digest: int | None = None
+        self._is_revealed = self._is_computing = False
+        self._step = 0
+        self._at_start = self._at_end = self._seen  # of that step's passes
+
+    def look(self) -> Contents:
+        """Return the present contents of the script's objects, and of the variables that their code names."""
+        contents = Contents(self._stage.layers.given())
+        contents.add(variables_of([*contents.things.values()]), lambda variable: variable)
+        return contents
+
+    # -- the copies --------------------------------------------------------------------------------------------
+
+    def take_up(self, number: int, layer: nn.Module) -> Callable[[Any], Any]:
+        """Follow the script in a new copy of a layer, and return the function that calls it."""
+        self.note_copy(number, layer)
+        originals = self._seen.modules
+        pairs = [(originals[key][0], x) for key, (x, _) in self._copies[number].modules.items() if key in originals]
+        has_own_forward = any("forward" in vars(original) for original, _ in pairs)
+        return partial(_call_in_place_of, pairs, layer) if has_own_forward else layer
+
+    def note_copy(self, number: int, layer: nn.Module) -> None:
+        root = layer.shell if isinstance(layer, ModuleLayer) else layer
+        if number in self._stage.layers.script_modules.modules:
+            self._copies[number] = Contents({"": root}, skipped=self._seen.things)
+        else:
+            self._copies[number] = Contents({})
+
+    def _note_copy_again(self, number: int) -> None:
+        self._copies[number] = Contents({"": self._copies[number].module_at["",]}, skipped=self._seen.things)
+
+    def forget(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            self._copies.pop(number, None)
+
+    def _owner_of(self, path: Path) -> tuple[Any, Path]:
+        """Return the script's innermost module on a path, if there is any, and the rest of the path."""
+        for length in range(len(path) - 1, 0, -1):
+            if (module := self._seen.module_at.get(path[:length])) is not None:
+                return module, path[length:]
+        return None, path
+
+    def _copies_of(self, module: nn.Module) -> dict[int, nn.Module]:
+        return {number: x.modules[id(module)][0] for number, x in self._copies.items() if id(module) in x.modules}
+
+    def _slots_in_copies(self, path: Path) -> dict[int, Slot]:
+        """Return, by layer, the slots that stand for one of the script's."""
+        owner, rest = self._owner_of(path)
+        places = {n: (x, x.modules[id(owner)][1]) for n, x in self._copies.items() if id(owner) in x.modules}
+        return {number: slot for number, (x, start) in places.items() if (slot := x.slot((*start, *rest)))}
+
+    # -- the script's changes ----------------------------------------------------------------------------------
+
+    @contextmanager
+    def building(self) -> Generator[None]:
+        """Let layers be built in this context, as the script has them by now."""
+        with self.revealed():
+            self._follow()
+            yield
+
+    @contextmanager
+    def computing(self, step: int, *, is_alone: bool) -> Generator[None]:
+        """Let passes of a step run in this context. A repeated step is computed as the script had it the first time."""
+        if self._is_computing:
+            yield
+            return
+        with self.revealed():
+            is_repeated = step == self._step
+            later = self._at_end.changes().keys() - self._notes if is_repeated else set()
+            present = self.look() if later else self._seen
+            if is_repeated:
+                self._at_start.restore(later | (self._notes - self._partial))
+            elif step.bit_count() == 1 and self._unread:  # outputs may depend on them by now
+                self._unread, self._digest = set(), None
+            self._follow()
+            self._step, self._at_start = step, self._seen
+            self._is_computing = True
+            has_ended = False
+            try:
+                yield
+                has_ended = True
+            finally:
+                self._is_computing = False
+                self._take_up_written(is_alone=is_alone, tries=has_ended)
+                self._at_end = self._seen
+                if later:
+                    present.restore(later)
+
+    def _follow(self) -> None:
+        """Give the copies what the script has changed since the last look."""
+        stage = self._stage
+        changes = self._seen.changes()
+        if not changes:
+            return
+        again, other_parts, written = set[int](), set[int](), set[int]()
+        script_layers = stage.layers.script_modules.modules
+        # The script may have emptied a cache that its own module has never filled.
+        for path, before in (dict.fromkeys(self._caches, MISSING) | changes).items():
+            slot = self._seen.slot(path)
+            if slot and type(slot.read()) is Unknown:  # from another worker, or from a checkpoint
+                slot.write(before)
+                self._notes.add(path)
+                self._partial.add(path)
+            elif path == MODES:
+                again |= set(range(stage.layers.num_layers)) - script_layers.keys()
+            elif path[0] == ":loss":
+                stage.loss.set_device(stage.device)
+            elif path in changes and self._changes_parts(path, before):
+                other_parts |= {*self._layers_with(path), *stage.layers.list_again()}
+            elif ":" not in path[0]:
+                again |= self._pass_on(path, before)
+                written |= self._copies_of(self._owner_of(path)[0]).keys()
+        has_other_modes = any(path[-1] == "training" for path in changes)
+        for number in script_layers if has_other_modes else other_parts:
+            stage.layers.check_again(number, has_other_parts=number in other_parts)
+        if other_parts:
+            stage.layers.check_parts_again(stage.first_inputs())
+        self._seen = self.look()
+        self._changed |= dict.fromkeys(changes, "")
+        self._changed |= {path: self._describe(path) for path in changes}
+        self._digest = None
+        stage.copy_again(other_parts, has_other_parts=True)
+        stage.copy_again(again - other_parts)
+        for number in written - again - other_parts:
+            stage.note_changed(number)
+            self._note_copy_again(number)
+
+    def _changes_parts(self, path: Path, before: Any) -> bool:
+        """Return whether a change concerns submodules, parameters or a `forward`, or the list of layers."""
+        owner, rest = self._owner_of(path)
+        if owner is not None and rest[0] in PARTS:
+            return True
+        slot = self._seen.slot(path)
+        return path[0] == ":model" and not (is_shared(before) and is_shared(slot and slot.read()))
+
+    def _layers_with(self, path: Path) -> list[int]:
+        """Return the script's layers that have the module on a path; all of them, if it lies between the layers."""
+        owner, _ = self._owner_of(path)
+        originals = self._stage.layers.script_modules.originals
+        inside = [n for n, modules in originals.items() if any(owner is x for top in modules for x in top.modules())]
+        return inside or ([] if ":" in path[0] else [*originals])
+
+    def _pass_on(self, path: Path, before: Any) -> set[int]:
+        """Give a changed value to the copies of its module, and return the layers that must be copied again instead."""
+        owner, (name, *rest) = self._owner_of(path)
+        copies = self._copies_of(owner)
+        if name == "_buffers" and rest:
+            values = owner._buffers.get(rest[0])
+            return {n for n, copied in copies.items() if not _fill(copied._buffers.get(rest[0]), values)}
+        value = vars(owner).get(name, MISSING)
+        if name in HOOKS and any(self._seen.modules.keys() & bound_to(hook) for hook in value.values()):
+            return {*copies}
+        if name not in HOOKS and (name == "_compiled_call_impl" or not is_shared(value)):
+            return {*self._copies}  # other layers may have copies of the same object
+        is_own = path in self._notes or path in self._caches
+        again = set()
+        for number, copied in copies.items():
+            slot = Slot(vars(copied), name)
+            if not rest and (is_own or slot.read() is before):
+                slot.write(value)
+            elif slot.read() is not value:  # the job has put something else there
+                again.add(number)
+        return again
+
+    # -- the layers' own state ---------------------------------------------------------------------------------
+
+    def _take_up_written(self, *, is_alone: bool, tries: bool) -> None:
+        """Find what the passes have written, and give the script the notes that this worker has whole."""
+        outside = self._seen.changes()
+        writers: dict[Path, list[int]] = {path: [] for path in outside}
+        for number, contents in [*self._copies.items()]:
+            changes = contents.changes()
+            for path in filter(None, (self._path_in_script(contents, path) for path in changes)):
+                writers.setdefault(path, []).append(number)
+            if changes:
+                self._note_copy_again(number)
+        if not is_alone:
+            self._partial |= self._notes
+        if not writers:
+            return
+        if tries and (new := {x: layers for x, layers in writers.items() if x not in self._notes | self._caches}):
+            self._classify(new)
+        shown = False
+        for path in self._notes.intersection(writers):
+            if not is_alone or len(writers[path]) > 1:
+                self._partial.add(path)
+            elif writers[path] and path not in self._partial and (slot := self._seen.slot(path)):
+                _show(self._slots_in_copies(path)[writers[path][0]].read(), slot, is_buffer=path[-2] == "_buffers")
+                shown = True
+        if outside or shown:
+            self._seen = self.look()
+
+    def _path_in_script(self, contents: Contents, path: Path) -> Path | None:
+        for origin, (_, start) in reversed(contents.modules.items()):
+            if path[: len(start)] == start and origin in self._seen.modules:
+                return (*self._seen.modules[origin][1], *path[len(start) :])
+        return None
+
+    def _classify(self, writers: Mapping[Path, Collection[int]]) -> None:
+        """Tell notes from caches among newly written slots; raise ConfigError for other state."""
+        stage = self._stage
+        read = set[Path]()
+        slots = {(path, False): [*self._slots_in_copies(path).values()] for path in writers}
+        slots |= {(path, True): [*filter(None, [self._seen.slot(path)])] for path in writers}
+        for segment in stage.last_segments():
+            readers = stage.readers(segment, slots)
+            for number, (path, reads_script) in readers:
+                if writers[path] and (reads_script or number not in writers[path]):
+                    raise ConfigError("model", self._name_of_reader(number), passed_aside(path))
+                read.add(path)
+            if readers and self._step != stage.trial_step:
+                stage.try_pass(segment)
+        self._caches |= read
+        self._notes |= writers.keys() - read
+        self._digest = None
+
+    def _name_of_reader(self, number: int) -> str:
+        layers = self._stage.layers
+        return f"layer {layers.names[number]}" + " or the loss" * (number == layers.num_layers - 1)
+
+    @contextmanager
+    def revealed(self) -> Generator[None]:
+        """Let the script's modules have this worker's values in this context; outside, partial notes are unknown."""
+        if self._is_revealed:
+            yield
+            return
+        for slot, value, unknown in self._hidden.values():
+            if slot.read() is unknown or type(slot.read()) is Unknown:
+                slot.write(value)
+        self._is_revealed = True
+        try:
+            yield
+        finally:
+            self._is_revealed = False
+            for path in self._partial:
+                self._hide(path)
+
+    def _hide(self, path: Path) -> None:
+        """Make a note unknown to the script, if it lies in a layer; the lists of hooks are each worker's own."""
+        owner, rest = self._owner_of(path)
+        slot = self._seen.slot(path)
+        if slot is None or ":" in path[0] or rest[0] in OF_EVERY_MODULE - {"_buffers"}:
+            return
+        unknown = self._hidden[path][2] if path in self._hidden else Unknown(readable(path))
+        self._hidden[path] = slot, slot.read(), unknown
+        slot.write(unknown)
+        if rest[0] == "_buffers":  # so that the weights can still be saved
+            owner._non_persistent_buffers_set.add(slot.key)
+
+    # -- all workers -------------------------------------------------------------------------------------------
+
+    def _describe(self, path: Path) -> str:
+        slot = self._seen.slot(path) if path[1:] else Slot(self._stage.layers.given(), path[0])
+        apart = self._changed.keys() | self._notes | self._caches
+        return digest_of_text(_text_of(slot.read() if slot else MISSING, path, apart, DEPTH_MAX + 1))
+
+    def _compared(self) -> list[Path]:
+        return sorted(self._changed.keys() - self._unread - self._notes - self._caches)
+
+    def digest(self) -> int:
+        """Return a digest of the script's changes and of which state the layers keep; all workers need the same."""
+        if self._digest is None:
+            values = [(path, self._changed[path]) for path in self._compared()]
+            own = [sorted(paths) for paths in (self._notes, self._caches, self._tried, self._unread)]
+            self._digest = int(digest_of_text(repr((values, own))), 16) >> 24  # so that no sum overflows
+        return self._digest
+
+    def is_agreed(self, total: int, num_workers: int) -> bool:
+        """Return whether nothing is left to `agree` on, given the sum of all workers' digests."""
+        return num_workers == 1 or (total == num_workers * self.digest() and self._tried == self._notes)
+
+    def agree(self, gather: Gather) -> None:
+        """Share what workers know; raise ConfigError if an output depends on a value that differs. Collective."""
+        with self.revealed():
+            changed_here = set(self._changed)
+            rows = gather([sorted(x) for x in (self._changed, self._notes, self._caches, self._unread)])
+            changed, notes, self._caches, self._unread = (
+                {tuple(x) for row in part for x in row} for part in zip(*rows, strict=True)
+            )
+            self._notes = notes - self._caches
+            self._partial |= self._notes
+            # The script may have changed more since the passes, which counts for the next step.
+            self._changed = dict.fromkeys(changed, "")
+            later = self._at_end.changes().keys() - self._notes if not self._is_computing else set()
+            present = self.look()
+            self._at_end.restore(later)
+            try:
+                self._changed |= {path: self._describe(path) for path in self._compared()}
+                compared = self._compared()
+                values = zip(*gather([self._changed[path] for path in compared]), strict=True)
+                differing = {path for path, digests in zip(compared, values, strict=True) if len(set(digests)) > 1}
+                problem = self._first_problem(differing, changed_here)
+            finally:
+                present.restore(later)
+            self._digest = None
+            for subject, why in filter(None, gather(problem)):
+                raise ConfigError("model", subject, why)
+            self._unread |= differing
+            self._tried = set(self._notes)
+
+    def _first_problem(self, differing: set[Path], changed_here: set[Path]) -> tuple[str, str] | None:
+        """Return the subject and reason of an error, if this worker's layers need a value that workers differ in."""
+        stage = self._stage
+        for path in sorted(differing):
+            # Hooks and modules can be tried only by a worker that has them.
+            is_code = path[-1] in HOOKS and not self._slots_in_copies(path) and path in changed_here
+            if is_code or path == MODES or len(path) == 1 or self._owner_of(path)[1][0] in PARTS or path[0] == ":loss":
+                return readable(path), DIFFERS
+        paths = sorted(differing | (self._notes - self._tried))
+        slots = {x: [*filter(None, [self._seen.slot(x)]), *self._slots_in_copies(x).values()] for x in paths}
+        for segment in stage.last_segments() if slots else ():
+            for number, path in stage.readers(segment, slots):
+                return (
+                    (readable(path), DIFFERS)
+                    if path in differing
+                    else (self._name_of_reader(number), passed_aside(path))
+                )
+        return None
+
+
+def _fill(buffer: Any, values: Any) -> bool:
+    """Write values into a copy's buffer, and return whether it has their shape and their kind of dtype."""
+    if not (isinstance(buffer, torch.Tensor) and isinstance(values, torch.Tensor)):
+        return buffer is values
+    are_real = buffer.is_floating_point() and values.is_floating_point()
+    if buffer.shape != values.shape or not (are_real or buffer.dtype is values.dtype) or not buffer.is_contiguous():
+        return False
+    buffer.detach().copy_(values.detach(), non_blocking=True)
+    return True
+
+
+def _show(value: Any, slot: Slot, *, is_buffer: bool) -> None:
+    """Give the script's module a value of its copy; a buffer keeps its memory."""
+    if isinstance(value, torch.Tensor):
+        if is_buffer and _fill(slot.read(), value.cpu()):
+            return
+        value = value.detach().to("cpu", copy=is_buffer)
+    slot.write(value)
+
+
+def _call_in_place_of(pairs: list[tuple[nn.Module, nn.Module]], layer: nn.Module, x: Any) -> Any:
+    """Call a layer while the script's modules have their copies' attributes, as an assigned `forward` may name them."""
+    tables = [vars(original) for original, _ in pairs]
+    for original, copied in pairs:
+        object.__setattr__(original, "__dict__", vars(copied))
+    try:
+        return layer(x)
+    finally:
+        for (original, _), table in zip(pairs, tables, strict=True):
+            object.__setattr__(original, "__dict__", table)
+
+
+def _text_of(value: Any, path: Path, apart: Collection[Path], depth: int) -> str:
+    """Describe the value at a path, so that workers can compare it; without the parts that are compared `apart`."""
+    if isinstance(value, SIMPLE):
+        return repr(value)
+    if type(value) is torch.Tensor and value.layout is torch.strided:
+        return f"{value.shape} {digest_of_tensor(value.detach().cpu())}"
+    if type(value) is np.ndarray:
+        return digest_of_text(value.tobytes().hex())
+    table = table_of(value)
+    if not depth or (table is None and not isinstance(value, list | tuple | deque | set)):
+        return name_of(value)
+    entries = dict(enumerate(value)) if table is None else table
+    # Hooks have numbers as keys, which differ between workers.
+    parts = [
+        f"{key if type(key) is str else ''}={_text_of(part, (*path, str(key)), apart, depth - 1)}"
+        for key, part in entries.items()
+        if (*path, key) not in apart
+        if not (is_jobs_own(key) or (callable(part) and is_jobs_own(part)) or key in OF_EVERY_MODULE - {"training"})
+    ]
+    return f"{type(value).__name__}{sorted(parts) if isinstance(value, set) else parts}"
