@@ -5,8 +5,7 @@ auxiliary loss in a list, a hook or an attribute would be lost in silence. The p
 
 - A node uses a tensor of an earlier layer that didn't cross the boundaries between them.
 - A tensor outlives the pass outside of its layer, where a cut may part it from the loss.
-- An autograd function returns a gradient for zeros. The job scales gradients by the step's number of targets, which
-  it knows only afterwards, so that gradient would get a wrong weight.
+- An autograd function returns a gradient for zeros, and a group shares the micro-batch: each worker would add it.
 
 Values without a gradient leave no trace in the graph. So whatever a layer has written is replaced by an `Unknown`. If
 the outputs stay, it is only a note, such as a counter for a log. Otherwise it must be a cache: a repeated pass must
@@ -128,10 +127,11 @@ class TrialPass:
     """Forward passes through consecutive layers, and a backward pass of zeros if they have autograd functions."""
 
     def __init__(
-        self, layers: Sequence[TrialLayer], outside: Contents, *, may_be_cut: bool, ends_in_loss: bool
+        self, layers: Sequence[TrialLayer], outside: Contents, *, may_be_cut: bool, ends_in_loss: bool, is_shared: bool
     ) -> None:
         """Prepare a pass through these layers; `outside` has the script's objects that they may write into."""
         self._layers = layers
+        self._is_shared = is_shared
         self._outside = outside
         self._fresh = [layer.contents() for layer in layers]
         self._written: list[dict[Path, dict[str, Any]]] = []  # by layer, the values that it has left in itself
@@ -270,7 +270,8 @@ class TrialPass:
         for node in functions:
             name = self._layers[self._position_of(node)].name
             node.register_prehook(partial(self._note_layer, name))
-            node.register_hook(partial(_check_keeps_zeros, name, node.name()))
+            if self._is_shared:
+                node.register_hook(partial(_check_keeps_zeros, name, node.name()))
         parameters = [weight for layer in self._layers for weight in layer.module.parameters() if weight.requires_grad]
         zeros = [*map(torch.zeros_like, outputs)]
         with ExitStack() as hooks:
@@ -325,7 +326,10 @@ def passed_aside(path: Path) -> str:
 
 def _check_keeps_zeros(layer: str, function: str, results: Gradients, arguments: Gradients) -> None:
     if _has_finite_nonzero(results) and not _has_finite_nonzero(arguments):
-        _refuse(layer, f"{function} adds the gradient of a loss of its own, which the job can't average; {REMEDY}")
+        _refuse(
+            layer,
+            f"{function} adds the gradient of a loss of its own, which each worker of a group would add; {REMEDY}",
+        )
 
 
 def _has_finite_nonzero(gradients: Gradients) -> bool:

@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
+from elaswave.engines.pipeline.execution.trial_pass import TrialPass
 from elaswave.errors import ConfigError
 
 every_cut = pytest.mark.parametrize("cuts", [(), (1,), (2,), (1, 2)])
@@ -117,7 +118,6 @@ class Recomputes(torch.autograd.Function):
 @pytest.mark.parametrize(
     ("function", "reason"),
     [
-        (lambda linear, x: AddsLoss.apply(x, linear(x).sum()), f"AddsLossBackward adds the gradient.*{REMEDY}"),
         (lambda linear, x: checkpoint(linear, x, use_reentrant=True), "use_reentrant=False"),
         (Recomputes.apply, "use_reentrant=False"),
     ],
@@ -127,6 +127,18 @@ def test_a_backward_pass_that_the_job_cannot_follow_is_refused(function, reason,
     layers[1] = Calls(function)
     with pytest.raises(ConfigError, match=f"layer 1.*{reason}"):
         loss_with_cuts(first_stage(layers), *cuts)
+
+
+def test_a_function_that_adds_a_gradient_is_refused_only_where_a_group_shares_the_micro_batch(monkeypatch):
+    layers = [*linears(), Calls(lambda linear, x: AddsLoss.apply(x, linear(x).sum()))]
+    loss_with_cuts(first_stage(layers))
+    monkeypatch.setattr("elaswave.engines.pipeline.execution.stage.TrialPass", shared_trial)
+    with pytest.raises(ConfigError, match=f"layer 3.*AddsLossBackward adds the gradient.*{REMEDY}"):
+        loss_with_cuts(first_stage(layers))
+
+
+def shared_trial(*arguments, **options):
+    return TrialPass(*arguments, **options | {"is_shared": True})
 
 
 def test_logs_computed_weights_and_garbage_are_no_losses():
