@@ -26,6 +26,8 @@ OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-interna
 PARTS = {
     "base/heap.py": "its callers declare what they do with it",
     "config/readers.py": "python-internals",
+    "engines/pipeline/execution/code_variables.py": "pipeline-internals",
+    "engines/pipeline/execution/copying.py": "pipeline-internals",
     "engines/pipeline/execution/trial_pass.py": "pipeline-internals",
     "engines/pipeline/scheduler_state.py": "pipeline-internals",
     "engines/pipeline/script_optimizer.py": "pipeline-internals",
