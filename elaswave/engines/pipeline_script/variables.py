@@ -116,7 +116,10 @@ class Variables:
             self._loop.counts = [*map(counters.position_of, self._counters)]
 
     def set_counts(self) -> None:
-        """Begin a body: let such an `enumerate` go on from that variable, which a recovery may have set."""
+        self.begin_body()
+
+    def begin_body(self) -> None:
+        """Note that the script's code runs from now on; let such an `enumerate` go on from that variable, which a recovery may have set."""
         for counter, position in zip(self._counters, self._loop.counts, strict=False):
             counters.move(counter, position, by_rest=False)
         self._tracker.scan_data(is_of_loading=True)
@@ -229,7 +232,7 @@ class Variables:
             return
         member = self._member
         lacking = list[str]()
-        decoder = Decoder(self._tracker, stored["rows"], member.device, partial(self._stand_in, lacking))
+        decoder = Decoder(self._tracker, stored, member.device, partial(self._stand_in, lacking))
         is_applied = member.config.elasticity.script_state is not ScriptState.NAME
         for (step, place), changes in zip(stored["points"], stored["changes"], strict=True):
             unsure = decoder.apply(changes) if is_applied else ()

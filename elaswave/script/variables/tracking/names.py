@@ -59,13 +59,18 @@ def name_of(thing: Any) -> list[str] | None:
     return next((name for name in names if find(*name) is thing), None)
 
 
-def digest_of_code(code: CodeType) -> int:
-    """Return a digest of what some code does, wherever it stands in its file."""
+def _digest_of(code: CodeType) -> int:
+    """Return a digest of what some code does, wherever it stands in its file, and whatever a decorator calls it."""
     constants = [
-        digest_of_code(part) if type(part) is CodeType else sorted(map(repr, part)) if type(part) is frozenset else part
+        _digest_of(part) if type(part) is CodeType else sorted(map(repr, part)) if type(part) is frozenset else part
         for part in code.co_consts
     ]
-    return short_digest(repr([code.co_qualname, code.co_code, code.co_names, code.co_freevars, constants]))
+    return short_digest(repr([code.co_code, code.co_names, code.co_varnames, code.co_freevars, constants]))
+
+
+def name_of_code(function: FunctionType) -> list[Any]:
+    """Return the arguments for which `find_code` returns the code of a function."""
+    return [str(function.__globals__.get("__name__")), len(function.__code__.co_code), _digest_of(function.__code__)]
 
 
 def _nested_in(code: CodeType) -> Iterator[CodeType]:
@@ -75,18 +80,23 @@ def _nested_in(code: CodeType) -> Iterator[CodeType]:
             yield from _nested_in(part)
 
 
-def find_code(module: str, name: str, digest: int) -> tuple[CodeType, dict[str, Any]] | None:
+def _functions_in(holder: Any, depth: int = 4) -> Iterator[FunctionType]:
+    """Yield the functions of a module or class, with those that they wrap."""
+    for part in [*vars(holder).values()] if depth else ():
+        part = part.__func__ if type(part) in (staticmethod, classmethod) else part
+        if type(part) is FunctionType:
+            yield part
+        if type(part) is FunctionType or issubclass(type(part), type):
+            yield from _functions_in(part, depth - 1)
+
+
+def find_code(module: str, length: int, digest: int) -> tuple[CodeType, dict[str, Any]] | None:
     """Return the code of an inner function with its globals, if a function that exists or runs here contains it."""
-    outermost = name.partition(".<locals>")[0]
-    if not _may_be_named(module, outermost):
-        return None
-    frames = (frame for frame in frames_above(0) if frame.f_globals.get("__name__") == module)
-    places = [(frame.f_code, frame.f_globals) for frame in frames]
-    function = _look_up(module, outermost)
-    while type(function) is FunctionType and len(places) < sys.getrecursionlimit():
-        places.append((function.__code__, function.__globals__))
-        function = vars(function).get("__wrapped__")
-    candidates = ((code, variables) for outer, variables in places for code in _nested_in(outer))
-    return next(
-        (pair for pair in candidates if pair[0].co_qualname == name and digest_of_code(pair[0]) == digest), None
-    )
+    places = [(frame.f_code, frame.f_globals) for frame in frames_above(0)]
+    places += [(part.__code__, part.__globals__) for part in _functions_in(module_named(module) or object)]
+    for outer, variables in places:
+        if variables.get("__name__") == module and _may_be_named(module, outer.co_qualname):
+            for code in _nested_in(outer):
+                if len(code.co_code) == length and _digest_of(code) == digest:
+                    return code, variables
+    return None

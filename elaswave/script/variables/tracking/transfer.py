@@ -8,11 +8,13 @@ In place of an object that can't be described, the receiver gets a `Lacking`. So
 
 import random
 import weakref
+from bisect import bisect_right
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from operator import itemgetter
 from types import CellType, FrameType, FunctionType, LazyImportType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple, NoReturn
 
@@ -76,7 +78,7 @@ class Lacking:
         self._refuse = refuse
 
     def _use(self, *arguments: object, **_: object) -> NoReturn:
-        if not (arguments and type(arguments[0]) is str and arguments[0].startswith("_")):  # as `copy` looks for
+        if not (arguments and type(arguments[0]) is str and arguments[0].startswith("__")):  # as `copy` asks for
             vars(self).get("_refuse", tuple)()
         raise AttributeError(*arguments[:1])
 
@@ -92,6 +94,14 @@ def _shell_of(kind: type) -> Any:
     return shell if is_whole else None
 
 
+def _only_serves_process(node: Node) -> bool:
+    """Return whether each process has its own of an object, such as a file, or a script's writer without a state."""
+    if node.is_changed or objects.base_of(type(node.thing)) or not is_of_process(node.thing, ()):
+        return False
+    parts = objects.attributes_of(node.thing).values() if objects.class_of_script(node.thing) else ()
+    return all(objects.is_immutable(part) or is_of_process(part, ()) for part in parts)
+
+
 def _cells_of(thing: Any) -> dict[str, CellType]:
     if type(thing) is FunctionType:
         return dict(zip(thing.__code__.co_freevars, thing.__closure__ or (), strict=True))
@@ -103,11 +113,13 @@ class Encoder:
 
     Attributes:
         rows: the objects that the patches refer to.
+        origins: the changed parts that have led to the rows: the number of a first row, and a path.
     """
 
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
         self.rows = list[Any]()
+        self.origins = [(0, "")]
         self._numbers = dict[int, tuple[int, Any]]()  # by id, each row's number with its object
         self._sent = dict[int, Content]()
         self._contents = dict[int, tuple[Node, Content]]()
@@ -185,6 +197,7 @@ class Encoder:
         if id(thing) not in self._numbers:
             number = len(self.rows)
             self._numbers[id(thing)] = number, thing
+            self.origins += [(number, self._path)] * (self._path != self.origins[-1][1])
             self.rows.append(None)
             self.rows[number] = self._row(thing)
         return [self._numbers[id(thing)][0]]
@@ -202,16 +215,16 @@ class Encoder:
             return ["path", node.paths, kind.__name__]
         if (row := self._row_of_value(thing)) is not None:
             return row
-        if not node.is_changed and objects.base_of(kind) is None and is_of_process(thing, ()):
-            return ["own", self._path]
-        if objects.is_elaswave_class(kind) and self._refer_to_class(kind) is None:
-            return ["own", self._path]
+        if kind is Lacking:
+            return ["lacking"]
+        if _only_serves_process(node) or (objects.is_elaswave_class(kind) and names.name_of(kind) is None):
+            return ["own"]
         if type(node) is Node and (kind is FunctionType or objects.is_elaswave_class(kind)):
             node = Holder(thing)  # a library's closure, or an event
         content = content if content.attributes or content.entries is not None else node.read()
         node.content = content if node.content is UNREAD else node.content
         if (row := self._row_of_shell(node, content)) is None:
-            return ["lacking", self._path]
+            return ["lacking"]
         self._unfilled.append((node, content, self._path or node.path or "?"))
         return row
 
@@ -246,13 +259,8 @@ class Encoder:
             name = type(thing.bit_generator).__name__ if kind is np.random.Generator else kind.__name__
             return ["generator", name, kind is torch.Generator and thing.device.type != "cpu"]
         if kind is FunctionType:
-            code = [
-                str(thing.__globals__.get("__name__")),
-                thing.__code__.co_qualname,
-                names.digest_of_code(thing.__code__),
-            ]
             parts = thing.__name__, thing.__defaults__, thing.__closure__, thing.__kwdefaults__
-            return ["function", code, *map(self._refer, parts)]
+            return ["function", names.name_of_code(thing), *map(self._refer, parts)]
         shell = _shell_of(kind) if type(node) is Holder or kind is Decimal else None
         if shell is None or issubclass(kind, type) or (reference := self._refer_to_class(kind)) is None:
             return None
@@ -299,16 +307,20 @@ class Decoder:
     """
 
     def __init__(
-        self, tracker: Tracker, rows: Sequence[Any], device: torch.device, lacking: Callable[[str], Lacking | None]
+        self,
+        tracker: Tracker,
+        encoded: Mapping[str, Any],
+        device: torch.device,
+        lacking: Callable[[str], Lacking | None],
     ) -> None:
         """`lacking` returns what stands for the object of a path that can't be made; None to keep the own value."""
         self._tracker = tracker
-        self._rows = rows
+        self._rows = encoded["rows"]
+        self._origins = encoded["origins"]
         self._device = device
         self._lacking = lacking
         self._by_path = {path: node.thing for node in tracker.nodes.values() for path in node.paths}
         self._made = dict[int, Any]()
-        self._own = set[int]()  # the rows for which this process keeps its own value
         self.restored = list[str]()
         self.lost = list[str]()
 
@@ -344,7 +356,7 @@ class Decoder:
         variables = vars(node.thing) if type(node.thing) is ModuleType else {}
         for name, part in patch.attributes.items():
             is_lazy = type(values[name]) is Lacking and type(variables.get(name)) is LazyImportType
-            if self._is_own(part) or is_lazy or (type(node.thing) is partial and name in vars(partial)):
+            if self._is_own(patch, part) or is_lazy or (type(node.thing) is partial and name in vars(partial)):
                 del values[name]
         if type(values.get(CLASS)) is Lacking:
             raise TypeError("the class is missing")
@@ -358,19 +370,22 @@ class Decoder:
             return
         if type(node) is Holder and type(entries) is dict:
             items = {self._get(key): self._get(part[0]) if part else None for key, *part in entries["items"]}
-            keys.update(self._get(key) for key, *part in entries["items"] if part and not self._is_own(part[0]))
+            keys.update(self._get(key) for key, *part in entries["items"] if part and not self._is_own(patch, part[0]))
             entries = Entries(items, len(items))
         elif type(node) is Holder:
             entries = Entries([*map(self._get, entries)], len(entries))
         self._tracker.write_entries(node, entries, keys)
         self.restored += [node.path] * bool(node.paths)
 
-    def _is_own(self, reference: Reference) -> bool:
-        return type(reference) is list and reference[0] in self._own
+    def _is_own(self, patch: Patch, reference: Reference) -> bool:
+        """Return whether this process keeps its own value in place of an object that it lacks."""
+        if type(reference) is not list or type(thing := self._get(reference)) not in (Lacking, type(None)):
+            return False
+        is_of_baseline = self._rows[patch.target[0]][0] in ("path", "module")
+        return thing is None or (is_of_baseline and self._rows[reference[0]][0] in ("own", "module"))
 
     def _path_of(self, number: int) -> str:
-        how, first, *_ = *self._rows[number], ""
-        return first[0] if how == "path" else first if how in ("own", "lacking", "module") else f"a new {how}"
+        return self._origins[bisect_right(self._origins, number, key=itemgetter(0)) - 1][1]
 
     def _get(self, reference: Reference) -> Any:
         """Return the object that a reference stands for; it is made when it is first needed."""
@@ -383,8 +398,6 @@ class Decoder:
                 self._made[number] = self._make(how, *arguments)
             except Exception:  # this process lacks it, or a part of it
                 self._made[number] = self._lacking(readable(self._path_of(number)))
-                if how in ("own", "module") or self._made[number] is None:
-                    self._own.add(number)
         return self._made[number]
 
     def _make(self, how: str, *arguments: Any) -> Any:
@@ -439,7 +452,7 @@ def encode(tracker: Tracker, snapshots: Iterable[Snapshot]) -> dict[str, Any]:
     tracker.scan(is_thorough=True)
     encoder = Encoder(tracker)
     changes = [*map(encoder.encode, snapshots)]
-    return {"rows": encoder.rows, "changes": changes, "num_hooks": RemovableHandle.next_id}
+    return {"rows": encoder.rows, "origins": encoder.origins, "changes": changes, "num_hooks": RemovableHandle.next_id}
 
 
 def paths_in(encoded: dict[str, Any]) -> list[str]:

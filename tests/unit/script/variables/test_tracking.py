@@ -2,6 +2,7 @@
 
 import gc
 import io
+import os
 import sys
 import weakref
 from functools import partial
@@ -12,7 +13,7 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU
-from elaswave.script.variables.tracking import nodes, tracker, transfer
+from elaswave.script.variables.tracking import names, nodes, tracker, transfer
 from elaswave.script.variables.tracking.tracker import DATA, Tracker
 from elaswave.script.variables.tracking.transfer import Decoder, Lacking
 from elaswave.state.checkpoint import saved_values
@@ -99,7 +100,7 @@ class Script:
         def refuse(path):
             raise PermissionError(path)
 
-        self.decoder = Decoder(self.tracker, saved["rows"], CPU, lambda path: Lacking(partial(refuse, path)))
+        self.decoder = Decoder(self.tracker, saved, CPU, lambda path: Lacking(partial(refuse, path)))
         return [(self.decoder.apply(changes), self.step("pass"))[1] for changes in saved["changes"]]
 
 
@@ -164,7 +165,7 @@ def test_a_closure_shares_its_variable_with_the_running_function(monkeypatch):
             make()
             tracker.scan()
             return transfer.encode(tracker, [tracker.snapshot()])
-        Decoder(tracker, saved["rows"], CPU, lambda _: None).apply(saved["changes"][0])
+        Decoder(tracker, saved, CPU, lambda _: None).apply(saved["changes"][0])
         scale = 2
         return held[0]()
 
@@ -240,13 +241,17 @@ def test_what_cannot_be_carried_counts_only_where_it_is_needed(monkeypatch, tmp_
         ["name", "torch", "load"],
         ["name", "torch.nn.modules.module", "warnings.warn"],
         ["name", "subprocess", "Popen"],
-        ["function", ["os", "makedirs", 1], "f", None, None, None],
+        ["function", names.name_of_code(os.makedirs), "f", None, None, None],
     ],
 )
 def test_another_process_cannot_name_what_runs_programs(row, monkeypatch):
     script = Script(monkeypatch)
     script.load(
-        {"rows": [["path", [""], "module"], row], "changes": [[[([0], {"held": [1]}, None, ([], []))], [], []]]}
+        {
+            "origins": [(0, "held")],
+            "rows": [["path", [""], "module"], row],
+            "changes": [[[([0], {"held": [1]}, None, ([], []))], [], []]],
+        }
     )
     assert type(script["held"]) is Lacking
 
