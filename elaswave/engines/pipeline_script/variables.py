@@ -133,7 +133,7 @@ class Variables:
         self._tracker.scan_data(is_of_loading=False, is_thorough=is_thorough)
         if self._tracker.has_other_data:
             self._tracker.has_other_data = False
-            self._batches.ahead.forget()
+            self._batches.forget()
         try:
             yield
         finally:
