@@ -65,7 +65,7 @@ def _begin_to_count() -> None:
 
     def count_function(self: Any) -> None:
         if is_of_product(type(self)._forward_cls.__module__):
-            type(self).__init__ = object.__init__  # so that its later calls cost nothing
+            type(self).__init__ = object.__init__  # type: ignore[bad-assignment]  # later calls cost nothing
         else:
             _counts.functions += 1
 

@@ -27,8 +27,8 @@ from elaswave.state.generator_search import reachable
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 UNKNOWN = (
-    "uses a parameter of shape {} that would get no gradient; give job.pipeline a loss= that uses it from the first "
-    "micro-batch on, if only with a factor of 0, or let the last layer return it beside its output"
+    "uses a parameter of shape {} that would get no gradient; give job.pipeline a loss= that takes it from your own "
+    "module, from the first micro-batch on, if only with a factor of 0; or let the last layer return it"
 )
 
 
@@ -67,7 +67,7 @@ class LossTensors:
         """Follow `computing`, which has the parameters of the layers held at any time, each with its index."""
         self._layers = layers
         self._computing = computing
-        self._on_device: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}  # by id, a constant and its copy
+        self._on_device: dict[int, torch.Tensor] = {}  # copies of constants in this step, by their ids
         self._checks_graph = False
         self._may_be_cut = True
 

@@ -87,7 +87,7 @@ def _is_mean(batch: Batch, every: bool, probe: Probe) -> bool | None:
     return abs(probe.loss(_joined([batch] * 4, every=every)) - twice) < SLOW_GROWTH * abs(twice - once)
 
 
-def _spliced(batch: Batch, first: Batch, second: Batch, dim: int = 0) -> Any:
+def _spliced(batch: Batch, first: Batch, second: Batch, dim: int) -> Any:
     """Return an output whose rows have the first half of one batch along a dimension, and the rest of another."""
     num_rows = _num_rows(batch)
 
@@ -105,7 +105,7 @@ def _outputs_interact(batch: Batch, dim: int, probe: Probe) -> bool | None:
     In sums and means over samples it doesn't, whatever weights, masks and constants they have.
     """
     draws = [probe.drawn(batch) for _ in range(2)]
-    losses = [probe.loss((_spliced(batch, *pair, dim), batch[1])) for pair in product(draws, repeat=2)]
+    losses = [probe.loss((_spliced(batch, one, other, dim), batch[1])) for one in draws for other in draws]
     if len(set(losses)) == 1:
         return None
     return abs(losses[0] - losses[1] - losses[2] + losses[3]) > probe.tolerance * max(map(abs, losses))
@@ -223,7 +223,8 @@ class LossTrials:
             yield Probe(loss, partial(_with_drawn_output, draw), ROUNDED if uses_autocast else EXACT)
 
     def _loss_of(self, uses_autocast: bool, batch: Batch) -> float:
-        loss = self._call(*tree_map_only(torch.Tensor, torch.clone, batch), uses_autocast)
+        output, targets = tree_map_only(torch.Tensor, torch.clone, batch)
+        loss = self._call(output, targets, uses_autocast)
         if not math.isfinite(loss):
             raise ArithmeticError(loss)
         return loss
