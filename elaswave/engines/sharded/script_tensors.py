@@ -17,16 +17,12 @@ from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.kind import Driver
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import is_of_script
-from elaswave.script.variables.undo import COPIED_MAX, is_plain
+from elaswave.script.variables.undo import is_plain
 
 NAMES_MAX = 3
 HAS_SHARD_SHAPE = (
     "outlives a step with the shape of this worker's shard, which is another one after a failure",
     "compute it from whole weights, or from the sharded parameter itself and give it to job.keep",
-)
-TOO_LARGE = (
-    "the steps change {names}, too much to be put back if a failure repeats a step: give such tensors to job.keep, or "
-    "make them a module in an attribute of the Trainer"
 )
 NOT_SAVED = (
     "the steps change {names}, which the Trainer's checkpoints lack: to resume with them, make them a module in an "
@@ -93,10 +89,6 @@ class ScriptTensors:
         if shard_shaped:
             loop.checks.hints.tell_any_script(
                 "shards", f"{format_paths((moving_averages or shard_shaped)[:1])} {with_remedy(*HAS_SHARD_SHAPE)}"
-            )
-        if sum(tensors[path].nbytes for path in modified_in_place) > COPIED_MAX:
-            loop.checks.hints.tell_any_script(
-                "too large", TOO_LARGE.format(names=format_paths(modified_in_place[:NAMES_MAX]))
             )
         changed = [path for path in (*modified_in_place, *sorted(replaced)) if tensors[path].ndim]
         if changed and loop.status.kind.driver is Driver.FRAMEWORK and self._engine.save_together is not None:

@@ -9,8 +9,9 @@ An unedited script that is still in its first steps falls back instead, and so b
 
 from collections.abc import Collection, Iterable, Sequence
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError, NotElastic, with_remedy
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.variables.changes import format_paths, within
@@ -18,6 +19,7 @@ from elaswave.script.variables.objects import readable
 
 SETTING = "elasticity.may_lose"
 ALL = "*"
+ALLOWED = f"the job goes on without the true {{}}, as {SETTING} allows"
 
 
 class Loss(NamedTuple):
@@ -61,8 +63,12 @@ class Losses:
 
     def report(self) -> list[str]:
         """Return the paths that this worker has lost, and forget those that it may lose."""
+        if not self._lost:
+            return []
         needed = sorted(path for path in self._lost if _needed([path], self._may_lose))
-        self._lost.intersection_update(needed)
+        if allowed := self._lost.difference(needed):
+            worker_log.warning(ALLOWED.format(format_paths(sorted(allowed))))
+            self._lost -= allowed
         return needed
 
     def review(self, reports: Iterable[Sequence[str]]) -> None:
@@ -70,18 +76,3 @@ class Losses:
         if lost := sorted({*chain.from_iterable(reports)}):
             self._lost.update(lost)
             refuse(LOST, lost, self._may_lose)
-
-
-class Suspects(NamedTuple):
-    of_main: Any
-
-
-class LargeValues:
-    def __init__(self, _: Any, may_lose: Collection[str], lost: set[str]) -> None:
-        self._losses = Losses(lost, may_lose)
-
-    def report(self, _: Suspects) -> list[str]:
-        return self._losses.report()
-
-    def review(self, reports: Sequence[Any], _: Any) -> None:
-        self._losses.review(filter(None, reports))

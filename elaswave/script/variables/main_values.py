@@ -81,10 +81,6 @@ class MainValues:
         self._is_scanned = False  # no line of the script has run since the last scan
         self._may_lack_changes = False  # see `learn_of_task`
 
-    @property
-    def too_large(self) -> tuple[()]:
-        return ()
-
     def note_question(self, *, is_main: bool) -> None:
         """Note that the script asks whether this is the main worker; later changes may be the main worker's alone.
 

@@ -1,5 +1,6 @@
 """What one training knows of the script's own variables and objects."""
 
+import weakref
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
@@ -28,10 +29,12 @@ from elaswave.script.variables.objects import (
     roots_of_script,
     running_frames,
 )
-from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
+from elaswave.script.variables.undo import COPIED_MAX, FILLED_BY_SCRIPTS, Undo, objects_of_script
 from elaswave.script.variables.values import Values
 from elaswave.state import states
 from elaswave.state.checkpoint import migrate
+
+CHANGING_BYTES_MAX = 1 << 30  # of the large tensors that the steps of a sharded model change, and so copy
 
 
 class Script:
@@ -67,6 +70,8 @@ class Script:
         self.may_lose = settings.may_lose
         self.losses = Losses(changes.lost, self.may_lose)
         self.large_values = LargeValues(self.main_values, lambda: changes.read(self.roots(), self.kept_ids()))
+        self._changing = weakref.WeakValueDictionary[str, torch.Tensor]()  # by path; see `_note_changing`
+        self._are_changes_too_large = False
         self.is_batchwise = False
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
@@ -163,7 +168,10 @@ class Script:
         layers = self._kept.tree.named_modules() if self._kept.takes_sharded else ()
         left_out = self.kept_ids() | {id(layer._parameters) for _, layer in layers}
         # Between two batches that a script gets one by one, a scheduler may set a rate, and that rate stays.
-        undo = Undo(self._snapshot_roots(), left_out, has_training_state=is_of_step or not self.is_batchwise)
+        has_training_state = is_of_step or not self.is_batchwise
+        changing = dict(self._changing) if is_of_step else {}
+        copied_max = COPIED_MAX + sum(tensor.nbytes for tensor in changing.values())
+        undo = Undo(changing | self._snapshot_roots(), left_out, copied_max, has_training_state=has_training_state)
         if self.is_batchwise:
             undo.note_iterators()
         return undo
@@ -296,10 +304,24 @@ class Script:
         """
         undo = self.undo_of_step
         self.undo_of_step = None
+        if undo is not None and self._kept.takes_sharded and not self._are_changes_too_large:
+            self._note_changing({*undo.too_large()})
         if is_offered_again and undo is not None:
             self._restore_snapshot(undo)
             self.main_values.learn_of_task({})  # the step's tasks come again
             self.changes.lost.update(undo.too_large(), undo.changed_library_objects())
+
+    def _note_changing(self, paths: Collection[str]) -> None:
+        """Let the snapshots of later steps copy these large tensors, which a step has changed in place, if they fit."""
+        if not paths:
+            return
+        parts = (part for holder in self.reachable_objects() for part in holder.parts())
+        found = {path: part for path, _, part in parts if isinstance(part, torch.Tensor)}
+        changing = {**self._changing} | {path: part for path, part in found.items() if objects.readable(path) in paths}
+        if sum(tensor.nbytes for tensor in changing.values()) <= CHANGING_BYTES_MAX:
+            self._changing.update(changing)
+        else:
+            self._are_changes_too_large = True
 
     def find_iterators(self) -> None:
         """Collect the script's iterators from the snapshot of the present step, for `can_repeat_steps`."""
@@ -355,7 +377,8 @@ class Script:
 
         This also works if an error has left the script's functions.
         """
-        self._left_roots = self.undo_of_step.roots if self.undo_of_step else None
+        if (undo := self.undo_of_step) is not None:
+            self._left_roots = {name: root for name, root in undo.roots.items() if name not in self._changing}
         self.end_step(is_offered_again=True)
 
     # -- new workers and resumed runs ----------------------------------------------------------------------------

@@ -8,7 +8,6 @@ from test_real_ranks import results_in, run
 
 SCRIPT = str(ROOT / "tests/support/scripts/library_script.py")
 TOOLKIT = str(ROOT / "tests/support/scripts/toolkit_script.py")
-MAY_LOSE = "--elasticity.may_lose=trainer.average"
 
 
 @pytest.mark.slow
@@ -18,19 +17,10 @@ def test_a_replacement_has_the_sum_in_the_function_of_an_installed_toolkit(tmp_p
 
 
 @pytest.mark.slow
-def test_a_new_main_worker_has_the_average_in_the_trainer_of_an_installed_toolkit(tmp_path):
-    output = run(tmp_path, script=TOOLKIT, workers=2, VICTIM="0", WIDTH="1")
+@pytest.mark.parametrize("width", ["1", "70000"])
+def test_a_new_main_worker_has_the_average_in_the_trainer_of_an_installed_toolkit(width, tmp_path):
+    output = run(tmp_path, script=TOOLKIT, workers=2, VICTIM="0", WIDTH=width)
     assert results_in(output) == {"total": "126.0", "count": "6", "weight": "3.5", "bias": "3.5"}, output
-
-
-@pytest.mark.slow
-def test_an_average_that_is_too_large_starts_over_as_a_whole_if_it_may_be_lost(tmp_path):
-    output = run(tmp_path, script=TOOLKIT, workers=2, VICTIM="0", WIDTH="70000", ELASWAVE_SETTINGS=MAY_LOSE)
-    results = results_in(output)
-    assert results["total"] == "126.0", output
-    assert int(results["count"]) < 6, "the count must not outlive the weights"
-    assert results["weight"] == results["bias"], output
-    assert "trainer.average starts over" in output
 
 
 @pytest.mark.slow
@@ -44,5 +34,5 @@ def test_a_replacement_and_a_resumed_run_have_them(tmp_path):
     resumed = run(tmp_path / "resumed", script=SCRIPT, ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint} {may_lose}")
     for output in killed, resumed:
         assert results_in(output) == healthy, output
-        assert {*re.findall(r"without its earlier (.*), which", output)} == {"opaque.*"}, output
+        assert {*re.findall(r"goes on without the true (.*), as", output)} == {"opaque.*"}, output
         assert {*re.findall(r"extends these variables: (.*)\. They", output)} == {"buffer"}, output

@@ -1,4 +1,4 @@
-"""A job of several workers refuses a large variable that a failure would lose, and a resumed run has all of it."""
+"""A large variable outlives the main worker; one that a failure has cost stops the job, and its resume."""
 
 import re
 
@@ -28,7 +28,6 @@ with ew.join() as job:
         print(f"total {total.mean():.0f};")
 """
 SHARDED = """
-total = torch.zeros(5_000_000)
 with ew.join() as job:
     fully_shard(net)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
@@ -37,9 +36,10 @@ with ew.join() as job:
         for x, _ in step:
             net(x).sum().backward()
         optimizer.step()
-        if step.number >= 3:
+        if job.is_main and step.number >= 3:
             total += 1
-    print(f"total {total.mean():.0f};")
+    if job.is_main:
+        print(f"total {total.mean():.0f};")
 """
 PIPELINE = """
 with ew.join(ew.load_config(None, ["--training.steps=6", "--training.train_batch_size=8"])) as job:
@@ -54,19 +54,26 @@ with ew.join(ew.load_config(None, ["--training.steps=6", "--training.train_batch
     if job.is_main:
         print(f"total {total.mean():.0f};")
 """
+KILL = [([0], "forward", 5)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("loop", "told"),
-    [(OWN_LOOP, "main worker changes total"), (SHARDED, "change total twice"), (PIPELINE, "main worker changes total")],
-    ids=["own loop", "sharded", "pipeline"],
-)
-def test_the_job_ends_with_the_step_that_first_changes_it_and_loses_nothing(loop, told, tmp_path):
+@pytest.mark.parametrize("loop", [OWN_LOOP, SHARDED, PIPELINE], ids=["own loop", "sharded", "pipeline"])
+def test_the_next_main_worker_has_it(loop, tmp_path):
     (script := tmp_path / "train.py").write_text(START + loop)
-    refused = run_to_end(tmp_path, 2, [str(script)], {}, status=None)
-    assert told in refused, refused
-    (checkpoint,) = {*re.findall(r"--checkpoint.resume=([^\s']+)", refused)}
-    assert checkpoint.endswith("step-00000003"), refused
-    settings = f"--checkpoint.resume={tmp_path / checkpoint} --elasticity.may_lose=total"
-    assert "total 4;" in run_to_end(tmp_path, 2, [str(script)], {"ELASWAVE_SETTINGS": settings})
+    assert "total 4;" in run_to_end(tmp_path, 2, [str(script)], {}, faults=KILL)
+    assert not [*tmp_path.rglob("succession/values/*")]
+
+
+@pytest.mark.slow
+def test_a_job_that_has_lost_it_saves_and_stops_and_resumes_only_if_it_may_be_lost(tmp_path):
+    no_room = "from elaswave.script.variables.capture import value_files\nvalue_files.ROOM = 2**60\n"
+    (script := tmp_path / "train.py").write_text(no_room + START + OWN_LOOP)
+    stopped = run_to_end(tmp_path, 2, [str(script)], {}, faults=KILL, status=None)
+    assert "has cost the true total" in stopped, stopped
+    (checkpoint,) = {*re.findall(r"--checkpoint.resume=([^\s']+)", stopped)}
+    resume = f"--checkpoint.resume={tmp_path / checkpoint}"
+    refused = run_to_end(tmp_path, 2, [str(script)], {"ELASWAVE_SETTINGS": resume}, status=None)
+    assert "has cost the true total" in refused, refused
+    allowed = run_to_end(tmp_path, 2, [str(script)], {"ELASWAVE_SETTINGS": f"{resume} --elasticity.may_lose=total"})
+    assert "goes on without the true total" in allowed, allowed

@@ -7,8 +7,10 @@ import re
 import sys
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
@@ -18,12 +20,17 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU
+from elaswave.config import ScriptState
 from elaswave.errors import ProtocolError
 from elaswave.integrations.ranks import neighbour_notes, rank_snapshots
 from elaswave.integrations.ranks.own_values import OwnValues
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture import holders, lists, outbox
 from elaswave.script.variables.capture.records import RankValues
+from elaswave.script.variables.changes import Changes
+from elaswave.script.variables.large_values import LargeValues
+from elaswave.script.variables.main_values import MainValues
 
 Pair = namedtuple("Pair", "first second")
 NOT_SET = sentinel("not set")
@@ -724,3 +731,38 @@ def test_a_class_that_is_first_seen_after_the_baseline_gets_its_attributes():
     failed.script.Callback.calls = 3
     failed.send()
     assert new.replace(failed).Callback.calls == 3
+
+
+def test_a_ranks_own_large_tensor_reaches_its_replacement_and_one_that_all_have_is_not_written(tmp_path, monkeypatch):
+    monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(tmp_path))
+    *ranks, new = (Rank(bank=torch.zeros(100_000), average=torch.zeros(100_000)) for _ in range(3))
+    changes = Changes(ScriptState.SHARE)
+    reviewers = [LargeValues(MainValues(dict, set), partial(changes.read, {"": rank.script}, ())) for rank in ranks]
+    for _ in range(3):
+        for number, (rank, reviewer) in enumerate(zip(ranks, reviewers, strict=True), 1):
+            rank.script.bank[number] += 1
+            rank.script.average += 1
+            rank.send()
+            reviewer.of_rank = rank.values
+        reports = [reviewer.report(has_ranks=True) for reviewer in reviewers]
+        gathers = [Mock(side_effect=InterruptedError) for _ in ranks]
+        for reviewer, gather in zip(reviewers, gathers, strict=True):
+            with suppress(InterruptedError):
+                reviewer.review(reports, gather)
+        rows = [gather.call_args.args[0] for gather in gathers if gather.called]
+        for rank, reviewer in zip(ranks, reviewers, strict=True):
+            if reviewer.review(reports, Mock(return_value=rows)):
+                rank.send()
+        assert torch.equal(new.replace(ranks[1]).bank, ranks[1].script.bank)
+    assert ranks[1].values.too_large == {"average"}
+    assert "average" not in ranks[1].held.paths
+
+
+def test_a_full_comparison_names_the_captured_values_in_which_quick_ones_have_missed_a_change():
+    rank = Rank(table=dict.fromkeys(range(20_000), 0.0), losses=[])
+    rank.script.table[20_000] = 0.0
+    rank.send(3)
+    rank.script.losses.append(1.0)
+    assert rank.values.missed_changes() == []
+    rank.script.table[10_000] = 1.0
+    assert rank.values.missed_changes() == ["table"]
