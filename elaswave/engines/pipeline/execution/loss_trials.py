@@ -7,6 +7,7 @@ or values.
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from enum import Enum, auto
 from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
@@ -21,6 +22,7 @@ from elaswave.errors import ConfigError
 EXACT = 1e-4  # the relative difference up to which two losses in float32 are equal
 ROUNDED = 3e-2  # the same under autocast
 SLOW_GROWTH = 1.2  # a sum grows twice as much from 2 to 4 copies as from 1 to 2, and a logarithm just as much
+MOSTLY = 4  # a mean beside a sum is taken for a penalty, unless it is so many times as large
 NUM_DRAWS = 5  # of a row's output; a loss may be flat or linear around some of them
 TRIED_MAX = 64  # of a worker's micro-batches, numbers 1, 2, 4 and so on up to this one are tried
 ELEMENTS_MAX = 1 << 22  # of an output in a trial, unless a single row has more
@@ -33,6 +35,12 @@ COMPARES = (
 Batch = tuple[Any, Any]  # an output, and its targets
 Draw = Callable[[torch.Tensor], torch.Tensor]  # a tensor of an output -> one that stands in for it
 Call = Callable[[Any, Any, bool], float]  # output, targets, and whether to use autocast -> the loss
+
+
+class Kind(Enum):
+    SUM = auto()
+    MEAN = auto()
+    MIXED = auto()  # a mean, and a far smaller sum
 
 
 class Probe(NamedTuple):
@@ -74,17 +82,24 @@ def _all_counted(targets: torch.Tensor) -> torch.Tensor:
     return targets.masked_fill(targets == IGNORED, 0) if is_index else targets
 
 
-def _is_mean(batch: Batch, every: bool, probe: Probe) -> bool | None:
-    """Return whether the loss fails to grow with copies of a batch as a sum does; None if it is zero."""
-    batch = probe.drawn(batch)
-    once, twice = (probe.loss(_joined([batch] * copies, every=every)) for copies in (1, 2))
+def _kind_of(batch: Batch, every: bool, probe: Probe) -> Kind | None:
+    """Return the kind of a loss by how it grows with copies of a batch; None if it is zero."""
+
+    def loss_of(drawn: Batch, copies: int) -> float:
+        return probe.loss(_joined([drawn] * copies, every=every))
+
+    first, second = probe.drawn(batch), probe.drawn(batch)
+    once, twice = loss_of(first, 1), loss_of(first, 2)
+    growth = twice - once
     if not twice:
         return None
-    if math.isclose(twice, once, rel_tol=probe.tolerance):
-        return True
     if math.isclose(twice, 2 * once, rel_tol=probe.tolerance):
-        return False
-    return abs(probe.loss(_joined([batch] * 4, every=every)) - twice) < SLOW_GROWTH * abs(twice - once)
+        return Kind.SUM
+    if math.isclose(twice, once, rel_tol=probe.tolerance) or abs(loss_of(first, 4) - twice) < SLOW_GROWTH * abs(growth):
+        return Kind.MEAN
+    rest = once - growth  # a constant, such as a penalty on weights, or a mean
+    is_constant = abs(2 * loss_of(second, 1) - loss_of(second, 2) - rest) <= probe.tolerance * abs(twice)
+    return Kind.SUM if is_constant or abs(rest) < MOSTLY * abs(growth) else Kind.MIXED
 
 
 def _spliced(batch: Batch, first: Batch, second: Batch, dim: int) -> Any:
@@ -144,13 +159,13 @@ class LossTrials:
     """Tries a script's function in the first micro-batches that a worker computes.
 
     Attributes:
-        is_mean: whether it returns a mean; None until a trial has told.
+        kind: what it returns; None until a trial has told.
     """
 
     def __init__(self, name: str, call: Call) -> None:
         self._name = name
         self._call = call
-        self.is_mean: bool | None = None
+        self.kind: Kind | None = None
         self._compares: bool | None = None
         self._num_micro_batches = 0
         self._earlier_targets: Any = None
@@ -158,7 +173,7 @@ class LossTrials:
     def is_due(self) -> bool:
         """Count a micro-batch, and return whether to try it."""
         self._num_micro_batches += 1
-        is_settled = self.is_mean is False and self._compares is not None
+        is_settled = self.kind is Kind.SUM and self._compares is not None
         return not is_settled and self._num_micro_batches.bit_count() == 1 and self._num_micro_batches <= TRIED_MAX
 
     @torch.no_grad()
@@ -169,18 +184,19 @@ class LossTrials:
             is_whole: the micro-batch is the whole step.
             is_size_chosen: the user has set the size of micro-batches, and so knows of them.
         """
-        if self.is_mean is None:
+        if self.kind is None:
             few = _rows((batch[0], tree_map_only(torch.Tensor, _all_counted, batch[1])), slice(2))
-            self.is_mean = self._ask(*(partial(_is_mean, *case) for case in product((few, batch), (False, True))))
+            self.kind = self._ask(*(partial(_kind_of, *case) for case in product((few, batch), (False, True))))
+        is_mean = self.kind is Kind.MEAN
         may_compare = num_samples > 1 and _num_rows(batch) == num_samples
-        if is_whole or not may_compare or (is_size_chosen and not self.is_mean):
+        if is_whole or not may_compare or (is_size_chosen and not is_mean):
             self._compares = False
         elif self._compares is None:
             twice = _joined([_rows(batch, slice(2))] * 2)  # so that each sample has another one of its class
             self._compares = self._ask(partial(_compares_samples, twice), partial(_compares_samples, batch))
         if self._compares and not is_size_chosen:
             raise ConfigError("loss", self._name, COMPARES)
-        if self.is_mean and not (is_whole or self._compares):
+        if is_mean and not (is_whole or self._compares):
             self._check_count(batch)
 
     def _check_count(self, batch: Batch) -> None:
@@ -196,7 +212,7 @@ class LossTrials:
             why = "is a mean, but not over all targets except -100, as with class weights or a mask"
             raise ConfigError("loss", self._name, f"{why}; {RETURN_SUM}")
 
-    def _ask(self, *trials: Callable[[Probe], bool | None]) -> bool | None:
+    def _ask[T](self, *trials: Callable[[Probe], T | None]) -> T | None:
         """Return the first answer that any of the trials gives with any probe."""
         for trial, probe in product(trials, self._probes()):
             try:

@@ -18,7 +18,7 @@ from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.loss import Loss, OwnGradients, TargetCount, is_summed
 from elaswave.engines.pipeline.execution.loss_gradients import LossGradients
 from elaswave.engines.pipeline.execution.loss_tensors import LossTensors
-from elaswave.engines.pipeline.execution.loss_trials import RETURN_SUM, LossTrials
+from elaswave.engines.pipeline.execution.loss_trials import RETURN_SUM, Kind, LossTrials
 from elaswave.engines.pipeline.execution.modules import tensors_in
 from elaswave.errors import ConfigError
 
@@ -97,7 +97,7 @@ class ScriptLoss(Loss):
         total, count = super().sum_and_count(output, targets)
         if not self._is_known and self._trials.is_due():  # afterwards, as a loss may use up what layers have left
             self._run_trials(output, targets)
-        if not self._trials.is_mean:
+        if self._trials.kind is not Kind.MEAN:
             return total, count
         if count.weight:
             return total * count.weight, count
@@ -110,7 +110,11 @@ class ScriptLoss(Loss):
         num_samples = self.samples_per_step // self.micro_batches_per_step
         is_whole = self.micro_batches_per_step == 1
         self._trials.run(batch, num_samples, is_whole=is_whole, is_size_chosen=self._is_size_chosen)
-        if self._trials.is_mean and (self._gives_count or self.is_sum):
+        promises_sum = self._gives_count or self.is_sum
+        if self._trials.kind is Kind.MIXED and not promises_sum:
+            why = f"adds a sum over the samples to a mean over them; make both means, or {RETURN_SUM}"
+            raise ConfigError("loss", name_of(self._loss_sum), why)
+        if self._trials.kind is Kind.MEAN and promises_sum:
             why = f"averages over the samples, but the job divides; {RETURN_SUM}"
             raise ConfigError("loss", name_of(self._loss_sum), why)
 
