@@ -158,7 +158,8 @@ class ScriptOptimizers:
             member = self._engine.member
             was_cut = member.config.elasticity.script_state.is_off and member.last_recovery is not self._recovery
             self._recovery = member.last_recovery
-            if any([options.prepare(attempt.step, was_cut=was_cut) for options in self._options]):  # noqa: C419 (all)
+            are_stale = [options.prepare(attempt.step, was_cut=was_cut) for options in self._options]
+            if was_cut or any(are_stale):
                 self.state.show_counters()
             return attempt
 

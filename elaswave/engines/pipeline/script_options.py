@@ -148,7 +148,8 @@ class ScriptOptions:
         record = self.record
         assert self.scheduler is not None
         has_moved = self._position() != record.position
-        record.stepped_by = record.stepped_by or (SCRIPT if has_moved else JOB)
+        if record.stepped_by is None and (has_moved or not was_cut):
+            record.stepped_by = SCRIPT if has_moved else JOB
         if has_moved and record.stepped_by == JOB:
             raise ConfigError("schedule", type(self.scheduler).__name__, STEPPED_TWICE)
         if not has_moved and (record.stepped_by == JOB or was_cut):
