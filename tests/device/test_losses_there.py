@@ -39,7 +39,7 @@ def trained(device: str, precision: str) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize(("precision", "tolerance"), [("fp32", 1e-6), ("bf16", 1e-2)])
 def test_they_are_trained_and_read_as_on_the_cpu(precision: str, tolerance: float):
-    found = trained("auto", precision)
+    found = trained("pretend", precision)
     torch.testing.assert_close(found, trained("cpu", precision), rtol=tolerance, atol=tolerance)
     assert (found[-1] != 1).all()
     assert found[-2] != 1

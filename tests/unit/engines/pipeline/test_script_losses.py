@@ -217,7 +217,7 @@ def in_partial():
 
 
 def with_own_optimizer(make_loss=in_module, every=1):
-    script = Script()
+    script = Script(TERMS["pull"])  # so that a step is repeated
     script.loss, script.others = make_loss()
     script.own_optimizer = torch.optim.SGD(script.others, lr=RATE, momentum=0.5)
 
@@ -333,7 +333,11 @@ def test_a_function_that_returns_a_mean_trains_the_mean_of_the_whole_batch(mean,
 @pytest.mark.parametrize("size", [1, 4])
 @pytest.mark.parametrize(
     "loss",
-    [lambda out, y: F.cross_entropy(out, y, torch.arange(1.0, 6.0)), lambda out, y: (F.cross_entropy(out, y), len(y))],
+    [
+        lambda out, y: F.cross_entropy(out, y, torch.arange(1.0, 6.0)),
+        lambda out, y: (F.cross_entropy(out, y), len(y)),
+        lambda out, y: F.cross_entropy(out, y) + 1e-3 * out.abs().sum(),
+    ],
 )
 def test_a_mean_with_another_count_is_refused(loss, size):
     with pytest.raises(ConfigError, match="return the sum and the count"):
@@ -356,8 +360,9 @@ def test_a_loss_that_compares_samples_needs_a_chosen_size(loss):
         (lambda x: torch.stack([x, x.tanh()]), lambda out, y: summed(out[0] * out[1], y)),
         (lambda x: x, lambda out, y: summed(out.view(2, CLASSES), y)),
         (lambda x: x, lambda out, y: summed(out, y) + 100),
+        (lambda x: x, lambda out, y: summed(out, y) + 0.1 * out.square().mean()),
     ],
-    ids=["beside a scalar", "stacked heads", "fixed size", "constant"],
+    ids=["beside a scalar", "stacked heads", "fixed size", "constant", "beside a mean"],
 )
 def test_a_sum_over_samples_is_not_mistaken(last, loss):
     def make():
