@@ -117,14 +117,14 @@ PIPELINE_INTERNALS = Patch(
         "torch.nn:Module.{_apply, _call_impl, _compiled_call_impl}",
         "torch.nn.modules._functions:BackwardHookFunction._backward_cls._forward_cls",
         "torch:{Tensor._is_view, _C._autograd._get_creation_meta, _C._FunctionBase._sequence_nr}",
-        "torch._C:_autograd",
+        "torch._C:{_autograd, _swap_tensor_impl}",
         "torch.autograd:_get_sequence_nr",
     ),
     reason=(
         "A pipeline copies layers with their hooks, and checks and runs their graphs one by one. `plan` sizes them. "
         "The trial pass looks among all live tensors for activations that a layer keeps. "
         "An error is traced to a `GradScaler` by the frames of its traceback. "
-        "A scheduler's state includes its closures."
+        "A scheduler's state includes its closures. A script's optimizer steps whole weights in the script's parameters."
     ),
     tested="torch",
     switch="Only with pipeline parallelism.",

@@ -271,18 +271,20 @@ def _holds(value: object, kinds: type | tuple[type, ...]) -> bool:
 
 @contextmanager
 def _borrowed(parameters: Sequence[nn.Parameter], values: Sequence[torch.Tensor]) -> Generator[None]:
-    """Give parameters of the script other values, and no gradients, within this context."""
-    own = [(parameter, parameter.data, parameter.grad) for parameter in parameters]
+    """Give parameters of the script other values, on any device, and no gradients within this context.
+
+    Only the Python objects are borrowed: their own tensors, with versions and gradients, are set aside.
+    """
+    pairs = {
+        id(each): (each, nn.Parameter(data, each.requires_grad)) for each, data in zip(parameters, values, strict=True)
+    }
+    for pair in pairs.values():
+        torch._C._swap_tensor_impl(*pair)
     try:
-        for parameter, data in zip(parameters, values, strict=True):
-            parameter.grad = None
-            parameter.data = data
         yield
     finally:
-        for parameter, data, gradient in own:
-            parameter.grad = None
-            parameter.data = data
-            parameter.grad = gradient
+        for pair in pairs.values():
+            torch._C._swap_tensor_impl(*pair)
 
 
 def _noise(shapes: Iterable[Sequence[int]]) -> list[list[torch.Tensor]]:

@@ -318,7 +318,7 @@ def _optimizer_of_block(
             views[parameter] = {name: tensor[first:last] for name, tensor in state.items()}
             groups[-1].append(parameter)
         if number in rule.groups.whole and not finds_scalars:
-            continue  # its step may borrow a parameter of the script, with which passes compute beside later blocks
+            continue  # such a step is slow, and may borrow a parameter of the script
         # One dummy element for each group keeps the group's scalars, even if the block has no part of the group.
         sentinel = nn.Parameter(torch.zeros(rule.groups.dummy_shapes[number], dtype=torch.float32))
         sentinel.grad = torch.zeros_like(sentinel)
