@@ -124,7 +124,8 @@ PIPELINE_INTERNALS = Patch(
         "A pipeline copies layers with their hooks, and checks and runs their graphs one by one. `plan` sizes them. "
         "The trial pass looks among all live tensors for activations that a layer keeps. "
         "An error is traced to a `GradScaler` by the frames of its traceback. "
-        "A scheduler's state includes its closures. A script's optimizer steps whole weights in the script's parameters."
+        "A scheduler's state includes its closures. "
+        "A script's optimizer steps whole weights in the script's own parameters."
     ),
     tested="torch",
     switch="Only with pipeline parallelism.",
