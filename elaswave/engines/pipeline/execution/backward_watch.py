@@ -55,12 +55,10 @@ def _begin_to_count() -> None:
     def count_hook(self: RemovableHandle, *arguments: Any, **options: Any) -> None:
         make_handle(self, *arguments, **options)
         frame = sys._getframe(1)
-        is_on_gradient = frame.f_code is on_tensor or frame.f_code is on_node
-        if not is_on_gradient or is_of_product((frame.f_back or frame).f_globals.get("__name__")):
-            return
+        caller = (frame.f_back or frame).f_globals.get("__name__")
         if frame.f_code is on_tensor and frame.f_locals["self"].is_leaf:
-            _counts.weight_hooks += 1
-        else:
+            _counts.weight_hooks += 1  # whoever calls, as our own parameters pass the script's call on
+        elif (frame.f_code is on_tensor or frame.f_code is on_node) and not is_of_product(caller):
             _counts.graph_hooks += 1
 
     def count_function(self: Any) -> None:
