@@ -188,7 +188,8 @@ class Contents:
         self.things[id(thing)] = thing
         reached = self._reached[id(thing)] = _Reached(path, [slot])
         kind = type(thing)
-        if kind is np.ndarray or (kind is torch.Tensor and thing.layout is torch.strided and not thing.is_inference()):
+        is_plain = kind is torch.Tensor and thing.layout is torch.strided and not thing.is_inference()
+        if kind is np.ndarray or (is_plain and not thing.requires_grad):
             self._arrays.append((reached, _Array(thing, is_exact=self._is_exact)))
             return
         if issubclass(kind, nn.Module):

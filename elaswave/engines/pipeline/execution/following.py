@@ -132,6 +132,7 @@ class Follower:
             if is_repeated:
                 self._at_start.restore(later | (self._notes - self._partial))
             elif step.bit_count() == 1 and self._unread:  # outputs may depend on them by now
+                self._changed |= {path: self._describe(path) for path in self._unread}
                 self._unread, self._digest = set(), None
             self._follow()
             self._step, self._at_start = step, self._seen
@@ -182,8 +183,9 @@ class Follower:
         self._digest = None
         stage.copy_again(other_parts, has_other_parts=True)
         stage.copy_again(again - other_parts)
-        for number in written - again - other_parts:
-            stage.note_changed(number)
+        written -= again | other_parts
+        stage.note_changes(written)
+        for number in written:
             self._note_copy_again(number)
 
     def _changes_parts(self, path: Path, before: Any) -> bool:
@@ -266,7 +268,9 @@ class Follower:
         for segment in stage.last_segments():
             readers = stage.readers(segment, slots)
             for number, (path, reads_script) in readers:
-                if writers[path] and (reads_script or number not in writers[path]):
+                values = {id(slot.read()) for side in (False, True) for slot in slots[path, side]}
+                is_one_object = not writers[path] and len(values) == 1
+                if not is_one_object and (bool(writers[path]) if reads_script else number not in writers[path]):
                     raise ConfigError("model", self._name_of_reader(number), passed_aside(path))
                 read.add(path)
             if readers and self._step != stage.trial_step:

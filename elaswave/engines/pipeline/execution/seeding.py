@@ -83,6 +83,10 @@ class SeededLayers:
         self._drawn_from: dict[int, set[Any]] = {}  # by layer
         self._observed = set[int]()  # layers that have been called with all generators seeded
 
+    def observe_again(self) -> None:
+        """Seed all generators for each layer's next call, as the layers may draw from others by now."""
+        self._observed.clear()
+
     def call[T](self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
         """Call a layer with seeded generators, and give these their states back."""
         is_observed = number in self._observed

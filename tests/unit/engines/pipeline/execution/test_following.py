@@ -249,6 +249,15 @@ def test_one_worker_gives_the_script_true_notes_and_the_script_may_reset_them(se
     assert losses == pytest.approx(in_torch(noting_network(), lambda step: None), rel=2e-2)
 
 
+def test_dropout_that_is_turned_on_repeats_no_pass():
+    net = nn.Sequential(nn.Linear(WIDTH, WIDTH), Noting(), nn.Dropout(0.5, inplace=True)).eval()
+    stage = first_stage(net)
+    loss_with_cuts(stage, 2)
+    net.train()
+    loss_with_cuts(stage, 2, step=2)
+    assert net[1].counts["calls"] == 2
+
+
 def test_a_cache_that_the_script_empties_is_made_again():
     def cached(linear, x):
         linear.cache = torch.full((WIDTH,), linear.base) if linear.cache is None else linear.cache
@@ -278,6 +287,13 @@ def test_a_value_in_a_global_variable_is_refused_where_a_cut_may_part_it_from_it
     assert loss_with_cuts(first_stage(layers, may_be_cut=False)) == pytest.approx(expected)
     with pytest.raises(ConfigError, match=r"layer 1 or the loss.*uses .*PASSED, which another layer writes"):
         loss_with_cuts(first_stage(layers))
+
+
+def test_a_value_that_a_hook_puts_into_another_layer_is_refused():
+    net = network()
+    net[0].register_forward_hook(lambda module, inputs, output: setattr(net[1], "scale", output.mean().item()))
+    with pytest.raises(ConfigError, match=r"layer 1.*uses 1\.scale, which another layer writes"):
+        loss_with_cuts(first_stage(net, lambda output, targets: output.sum()))
 
 
 class TwoStages:
