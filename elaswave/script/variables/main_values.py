@@ -21,7 +21,7 @@ from elaswave.base.user_code import module_of
 from elaswave.errors import ProtocolError
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture import value_files
-from elaswave.script.variables.capture.nodes import Node, Scan, without_numbers
+from elaswave.script.variables.capture.nodes import Node, PathKinds, Scan, without_numbers
 from elaswave.script.variables.capture.outbox import Outbox, copy_on_devices, limit_changes
 from elaswave.script.variables.capture.records import (
     Capture,
@@ -65,6 +65,7 @@ class MainValues:
         self._outbox = Outbox()  # its committed values are the main worker's, on all workers
         self._files = self._outbox.files
         self._watch = Watch(is_selective=True, unique=self._files.unique)
+        self._shared = PathKinds()  # the paths of large values that all workers have changed alike
         self._is_main = False
         self._is_asked = False  # since the last report
         self._changed = set[str]()  # paths that this worker has changed since the script asked
@@ -363,10 +364,13 @@ class MainValues:
     def carry(self, unique: Sequence[str], *, among: Sequence[str]) -> None:
         """Put the large values at the `unique` paths into files from now on, and not the others `among` the compared.
 
-        The next `report` has these values.
+        The next `report` has these values. One that all workers have changed at two comparisons isn't watched any more.
         """
         kinds = {*map(without_numbers, unique)}
-        self._files.unique.discard(path for path in among if without_numbers(path) not in kinds)
+        shared = [path for path in among if without_numbers(path) not in kinds]
+        self._files.unique.discard(shared)
+        self._watch.ignore_arrays({path for path in shared if path in self._shared})
+        self._shared.update(shared)
         self._files.add_unique(unique, self._watch.owners.values() if self._is_main else ())
         if self._is_main and self._files.has_work:
             self._scan()

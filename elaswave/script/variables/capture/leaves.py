@@ -167,7 +167,7 @@ class Array(Node):
         """Add the array with its bytes to the scan's changes, so that another process can restore it.
 
         It is left out if it is too large or can't be read, unless it goes to a file. A large one that lasts beyond a
-        step isn't watched any more, except by a selective watch, which must know who has changed it last.
+        step isn't watched any more, except by a selective watch, which must first learn who changes it.
         """
         self.probe = None
         self.content = None
@@ -258,11 +258,6 @@ def _head_of_tensor(dtype: torch.dtype, *form: Any) -> str:
 
 def _data_of(array: Any) -> bytes:
     return array.tobytes() if type(array) is np.ndarray else data_of(array)
-
-
-def data_of_array(array: Any) -> bytes:
-    """Return an array's bytes, wherever it lies; this waits for its device."""
-    return _data_of(array if _is_on_host(array) else array.detach().cpu())
 
 
 class Generator(Node):

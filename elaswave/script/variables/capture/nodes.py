@@ -39,8 +39,8 @@ def without_numbers(path: str) -> str:
     return re.sub(r"\d+", "", path)
 
 
-class Unique:
-    """The paths of the large values that no other worker has, whatever the numbers in these paths are."""
+class PathKinds:
+    """A set of paths in which numbers don't count, so that a list's next entry is in it, too."""
 
     def __init__(self) -> None:
         self._kinds = set[str]()
@@ -63,7 +63,7 @@ class Unique:
         return any(f"{kind}.".startswith((f"{holder}.", f"{holder}[")) for kind in self._kinds)
 
 
-NO_PATHS = Unique()
+NO_PATHS = PathKinds()
 
 
 class Scan:

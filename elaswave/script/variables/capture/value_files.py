@@ -9,20 +9,21 @@ import json
 import os
 import re
 import shutil
-import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
+from elaswave.base.clock import SYSTEM
 from elaswave.base.files import make_private_folder, write_file
 from elaswave.launch.worker import successor
 from elaswave.run.run_folder import current_run_folder
-from elaswave.script.variables.capture.leaves import Array, data_of_array
-from elaswave.script.variables.capture.nodes import Node, Scan, Unique
+from elaswave.script.variables.capture.leaves import Array
+from elaswave.script.variables.capture.nodes import Node, PathKinds, Scan
 from elaswave.script.variables.capture.records import FILE_HEAD, Record, data_of
 
 ALWAYS_BYTES = 16 << 20  # so much is written whenever it has changed
@@ -40,10 +41,9 @@ class ValueFiles:
         unique: the paths whose arrays are written.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self.unique = Unique()
-        self._clock = clock
-        self._next_write_s = clock() - SAVED_UP_S / TIME_SHARE
+    def __init__(self) -> None:
+        self.unique = PathKinds()
+        self._next_write_s = SYSTEM.monotonic() - SAVED_UP_S / TIME_SHARE
         self._owed = dict[str, Node]()  # by path, the values that have changed since they were written
         self._unannounced = list[Node]()  # those of them that have no record yet
         self._names = dict[str, str]()  # by path
@@ -52,11 +52,11 @@ class ValueFiles:
     @property
     def has_work(self) -> bool:
         """Whether `take` would add to a scan that has found no change."""
-        return bool(self._unannounced) or (bool(self._owed) and self._clock() >= self._next_write_s)
+        return bool(self._unannounced) or (bool(self._owed) and SYSTEM.monotonic() >= self._next_write_s)
 
     def add_unique(self, paths: Collection[str], nodes: Iterable[Node]) -> None:
         """Write the values at these paths from now on, beginning with those that the `nodes` have left out."""
-        added = Unique()
+        added = PathKinds()
         added.update(path for path in paths if path not in self.unique)
         self.unique.update(paths)
         for node in nodes if added else ():
@@ -89,7 +89,7 @@ class ValueFiles:
         arrays = {path: node.reference() for path, node in self._owed.items() if isinstance(node, Array)}
         arrays = {path: array for path, array in arrays.items() if array is not None}
         size = sum(array.nbytes for array in arrays.values())
-        began_s = self._clock()
+        began_s = SYSTEM.monotonic()
         if size > ALWAYS_BYTES and scan.is_limited and began_s < self._next_write_s:
             return
         owed = self._owed
@@ -100,12 +100,12 @@ class ValueFiles:
             _make_folder(size)
             for path, array in arrays.items():
                 name = os.urandom(8).hex()
-                write_file(_path_of(name), data_of_array(array))
+                write_file(_path_of(name), _data_on_host(array))
                 self._names[path] = name
                 owed[path].report_as_file(scan, name)
         if size > ALWAYS_BYTES:
             earliest_s = max(self._next_write_s, began_s - SAVED_UP_S / TIME_SHARE)
-            self._next_write_s = earliest_s + (self._clock() - began_s) / TIME_SHARE
+            self._next_write_s = earliest_s + (SYSTEM.monotonic() - began_s) / TIME_SHARE
 
 
 def _folder() -> Path:
@@ -126,6 +126,11 @@ def _path_of(name: Any) -> Path:
     if not (type(name) is str and NAME.fullmatch(name)):
         raise FileNotFoundError("the value is in no file")
     return _folder() / name
+
+
+def _data_on_host(array: Any) -> bytes:
+    """Return an array's bytes, wherever it lies; this waits for its device."""
+    return array.tobytes() if type(array) is np.ndarray else data_of(array.detach().cpu())
 
 
 def read(name: Any) -> bytes:

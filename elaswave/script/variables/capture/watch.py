@@ -27,9 +27,9 @@ from elaswave.script.variables.capture.nodes import (
     Alias,
     NewPart,
     Node,
+    PathKinds,
     Scan,
     TreePosition,
-    Unique,
     Work,
 )
 from elaswave.script.variables.capture.records import Record
@@ -76,7 +76,7 @@ class Watch:
         kept: ids of the objects whose contents new workers get with the state.
     """
 
-    def __init__(self, *, is_selective: bool = False, unique: Unique = NO_PATHS) -> None:
+    def __init__(self, *, is_selective: bool = False, unique: PathKinds = NO_PATHS) -> None:
         """Start an empty mirror of the objects that the script can reach, with which later scans find changes."""
         self.kept: Collection[int] = ()
         self._is_selective = is_selective
@@ -163,6 +163,13 @@ class Watch:
             return is_module and any(path.startswith(f"{node.path}.") for path in lost)
 
         return tuple(f"{node.path}." for node in _outermost(self._roots.values(), is_wanted)) if lost else ()
+
+    def ignore_arrays(self, paths: Collection[str]) -> None:
+        """Stop watching the large arrays at these paths that change in place, as each change would cost a report."""
+        for node in self.owners.values() if paths else ():
+            if isinstance(node, Array) and node.is_lasting and node.is_sampled and node.path in paths:
+                node.is_given_up = True
+                node.parent.wake()
 
     def take_charge_of(self, records: Mapping[str, Record]) -> set[str]:
         """Match the saved variables (`records`) of another process to the watched ones here; return the matched paths.

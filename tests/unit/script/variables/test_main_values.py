@@ -282,6 +282,12 @@ def test_large_values_that_all_workers_change_are_never_written_and_seldom_compa
     assert workers.take_over().average.unique().tolist() == [17]
 
 
+def test_a_large_value_that_all_workers_keep_changing_ceases_to_be_reported(files):
+    workers = Workers(large_variables)
+    reports = [workers.step(after=lambda script, _: script.average.add_(1)) for _ in range(20)]
+    assert (reports[-1], workers.reviews) == ({}, 2)
+
+
 @pytest.mark.parametrize("why", ["no folder", "another host's folder", "no time"])
 def test_a_large_value_that_could_not_be_carried_is_lost_only_when_it_is_needed(why, files, monkeypatch):
     if why == "no folder":
