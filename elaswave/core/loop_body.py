@@ -56,6 +56,10 @@ class LoopBody:
         """Return what the script has written since the last step, if anything; `to_save`: what its checkpoint has."""
         return None
 
+    def agreement(self) -> int:
+        """Return 32 bits for what the script has done to the weights of the open step, which all must share."""
+        return 0
+
     def await_readers(self) -> None:
         """Wait until no worker can still be in `gather`, before the members or their plan change. Collective."""
 
@@ -68,6 +72,9 @@ class LoopBody:
 
     def end(self, *, has_left: bool = False) -> None:
         """Note that the script asks for the next attempt, or `has_left` its loop."""
+
+    def end_loop(self) -> None:
+        """Note that the script gets control behind its loop, also by an error."""
 
     def save_when_settled(self, save: Callable[[], None]) -> None:
         """Call `save`, which begins a checkpoint of the last step, when all workers have finished that step's code."""

@@ -19,6 +19,7 @@ import torch
 
 from elaswave.base.ranges import Range, intersect
 from elaswave.base.splitmix import signed, unsigned
+from elaswave.core.loop_body import Writes
 from elaswave.engines.pipeline.execution.experts import bias_change
 from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.execution.stage import Stage
@@ -291,15 +292,16 @@ def encode_expert_loads(stage: Stage) -> np.ndarray:
     return loads
 
 
-def adjusted_shard(stage: Stage, shards: LocalShards, vote: Vote) -> torch.Tensor | None:
-    """Return a copy of this member's master weights with embedding rows renormalised and routers' biases updated.
+def adjusted_shard(stage: Stage, shards: LocalShards, vote: Vote, writes: Writes | None) -> torch.Tensor | None:
+    """Return a copy of this member's master weights with the script's writes, renormalised rows and new biases.
 
-    Returns None if the step needs neither.
+    Returns None if the step needs none of these.
     """
-    if not any(vote.renormalized_rows) and not vote.expert_loads:
+    if not (writes or any(vote.renormalized_rows) or vote.expert_loads):
         return None
     ranges = shards.layout.ranges(shards.index)
-    shard = shards.optimizer.state().tensors[MASTER].clone()
+    master = shards.optimizer.state().tensors[MASTER]
+    shard = writes.applied_to(ranges, master) if writes else master.clone()
     _renormalize(stage, shard, ranges, vote)
     _update_biases(stage, shard, ranges, vote)
     return shard

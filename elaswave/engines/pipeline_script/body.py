@@ -2,6 +2,8 @@
 
 import atexit
 import math
+import os
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -13,7 +15,7 @@ import torch
 from elaswave.base import omissions
 from elaswave.communicator.reports import Summary, exchange, gather_json
 from elaswave.core import ending
-from elaswave.core.loop_body import LoopBody
+from elaswave.core.loop_body import LoopBody, Writes
 from elaswave.core.main_worker import restart_with_main_worker, try_restart
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
@@ -22,10 +24,11 @@ from elaswave.core.step import change_members, exchange_reports
 from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_progress, wait_alone
 from elaswave.engines.pipeline.engine import PipelineEngine
-from elaswave.engines.pipeline.handles import Attempt
+from elaswave.engines.pipeline.handles import Attempt, ModelHandle
 from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_source, owes_main_work, why_restart
 from elaswave.engines.pipeline_script.requests import Requests
 from elaswave.engines.pipeline_script.variables import Place, Variables
+from elaswave.engines.pipeline_script.weights import ScriptWeights
 from elaswave.errors import ConfigError, LaunchError, PeerLost
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import MainWork
@@ -48,6 +51,8 @@ STORED_ANSWER = (
     "the new main worker has repeated step {step}, and may have left its work out: ask for job.is_main again after "
     "the optimizer's step()"
 )
+NOT_CARRIED = "the script has written into its weights, and that is only carried with its variables; leave this out"
+OTHER_THREAD = "only the thread of the loop can fetch them from other workers; give others a state_dict() or a copy"
 OTHERS_GONE = (
     "other workers have parts of that state, and have left the job or failed; read it in the loop's last step, or "
     "after the loop inside the job's `with` block, or take it from a checkpoint"
@@ -80,27 +85,55 @@ class ScriptEnd(LoopBody):
     """Lets a script read the sharded state. The job fails if its main worker dies between its end and the script's."""
 
     _requests: Requests
+    _weights: ScriptWeights
 
     def __init__(self, member: Member) -> None:
         assert isinstance(member.engine, PipelineEngine)
         self._member = member
         self._engine = member.engine
         self._is_job_open = False  # after the training
+        self._has_left_loop = False
+        self._thread = os.getpid(), threading.get_ident()
 
     def begin(self) -> None:
+        model = self._engine.model_handle
+        assert isinstance(model, ModelHandle)
         self._requests = Requests(self._engine)
+        self._weights = ScriptWeights(self._engine, self._requests.entries)
+        model.set_watch(self._weights)
 
     def make_attempt(self) -> Attempt:
+        self._weights.resume()
         return Attempt(self._engine)
+
+    def reach_update(self) -> None:
+        if self._weights.writes.present:
+            raise ConfigError("elasticity.script_state", "off", NOT_CARRIED)
+
+    def end(self, *, has_left: bool = False) -> None:
+        self._weights.pause()
+
+    def end_loop(self) -> None:
+        self._has_left_loop = True
+        if self._engine.state.has_layout and not self._member.has_finished:
+            self._weights.arm()
 
     def gather(self, kinds: Sequence[str], index: int | None = None) -> dict[str, list[torch.Tensor]]:
         member = self._member
-        if not member.has_finished:
+        if member.size > 1 and self._thread != (os.getpid(), threading.get_ident()):
+            raise ConfigError("model", "weights", OTHER_THREAD)
+        if not (member.has_finished or self._has_left_loop):
             return self._requests.gather(kinds, index)
         if self._is_job_open or member.size == 1:
             with suppress(PeerLost):
                 return self._requests.gather(kinds, index)
-        raise ConfigError("optimizer", "state", OTHERS_GONE)
+        raise ConfigError("model", "its weights or its optimizer's state", OTHERS_GONE)
+
+    def writes(self, *, to_save: bool = False) -> Writes | None:
+        return None if to_save else self._weights.writes.present
+
+    def agreement(self) -> int:
+        return self._weights.agreement()
 
     def await_readers(self) -> None:
         self._member.world().barrier()
@@ -139,7 +172,9 @@ class ScriptBody(ScriptEnd):
     def begin(self) -> None:
         super().begin()
         layers = chain.from_iterable(self._engine.stage.layers.script_modules.originals.values())
-        self._variables = Variables(self._member, [*self._given, *layers])
+        self._variables = Variables(
+            self._member, [*self._given, *layers], {"requires_grad": self._weights.freezing.variable}
+        )
 
     def _note(self, **progress: Any) -> None:
         self._progress = self._progress._replace(**progress)
@@ -154,8 +189,9 @@ class ScriptBody(ScriptEnd):
         self._variables.of_main.begin_step()
         self._variables.set_counts()
         self.is_repeating = self.is_before_update = self.is_owed
-        self._attempt = ScriptAttempt(self._engine, is_repeated=self.is_repeating)
-        return self._attempt
+        self._attempt = attempt = ScriptAttempt(self._engine, is_repeated=self.is_repeating)
+        self._weights.resume()
+        return attempt
 
     @property
     def is_owed(self) -> bool:
@@ -163,8 +199,11 @@ class ScriptBody(ScriptEnd):
 
     def reach_update(self) -> None:
         step = self._member.step
+        if self._attempt is not None and self._attempt.is_cut:
+            return
         if self.is_before_update:
             self.is_before_update = False
+            self._weights.go_back(is_body_done=False)  # the step has been trained with these writes
             self._variables.go_forward((step, Place.UPDATE))
             self._take_over_as_main()
         self._variables.take((step if self.is_repeating else step + 1, Place.UPDATE))
@@ -180,8 +219,14 @@ class ScriptBody(ScriptEnd):
             except PeerLost:
                 if (attempt := self._attempt) is None or attempt.is_open:
                     raise
-            attempt.is_cut = True
-            recover(self._member)
+            attempt.is_cut = self.is_repeating = True  # so that the rest of this body trains nothing
+            with self._weights.paused():
+                recover(self._member)
+
+    def writes(self, *, to_save: bool = False) -> Writes | None:
+        if not to_save:
+            return super().writes()
+        return self._weights.writes.after_body if self._is_settled else None
 
     def await_readers(self) -> None:
         """Do nothing, as all have met after their bodies."""
@@ -205,6 +250,7 @@ class ScriptBody(ScriptEnd):
         return self._is_main
 
     def end(self, *, has_left: bool = False) -> None:
+        super().end()
         attempt = self._attempt
         self._attempt = None
         self.is_repeating = self.is_before_update = False
@@ -217,6 +263,7 @@ class ScriptBody(ScriptEnd):
         if attempt.step == step and not attempt.is_cut:
             self._note(done=step, done_as_main=step if self._is_main else NEW)
             self._may_change_members = not (attempt.is_repeated or has_left)
+            self._weights.writes.end_body()
             self._variables.end_body(step)
         elif has_left and not attempt.is_cut:
             self._variables.take((step, Place.EXIT))
@@ -246,15 +293,19 @@ class ScriptBody(ScriptEnd):
         """Wait until all have finished the last step's body, and learn what they have set and logged. Collective."""
         member = self._member
         of_main = self._variables.of_main
+        writes = self._weights.writes
         if self._progress.left_in == member.step:
             self._earlier_of_main = _main_values_for(of_main.state(), self._progress)
-        reports, summaries = exchange(
-            member.world(), self._variables.report(), logged=Summary(self._logged, _first_logged)
+        rows, summaries = exchange(
+            member.world(), [self._variables.report(), writes.report()], logged=Summary(self._logged, _first_logged)
         )
+        reports, written = zip(*rows, strict=True)
+        main = member.world().members.index(main_id(member))
+        writes.agree(written, main)
         self._logged = []
         for step, values in summaries["logged"]:
             member.recorder.track(Kind.METRICS, step=step, **as_fields(values))
-        self._variables.learn(reports, member.world().members.index(main_id(member)))
+        self._variables.learn(reports, main)
         self._note(met=member.step)
         if self._due_save is not None:
             self._due_save()
@@ -323,8 +374,11 @@ class ScriptBody(ScriptEnd):
         if world.rank == source:
             main_values = variables.of_main.state(), self._earlier_of_main
             message = variables.points_up_to(last_point), *main_values, self._held_attempts(), member.loss
-        points, of_main, earlier_of_main, attempts, loss = states.broadcast(world, message, source)
+            message += (self._weights.writes.state(),)
+        points, of_main, earlier_of_main, attempts, loss, writes = states.broadcast(world, message, source)
         member.set_loss(loss)
+        if world.rank in newcomers or self._progress.met < progress.met:
+            self._weights.writes.load(writes)
         variables.pass_on(world, source, newcomers, [(step, place) for step, place in points] if newcomers else [])
         if world.rank in newcomers:
             variables.of_main.load(_main_values_for(of_main, progress))
@@ -357,6 +411,7 @@ class ScriptBody(ScriptEnd):
             if must_repeat and (member.step - 1, Place.END) in variables:
                 self._note(done=member.step - 1)
             variables.go_back((self._progress.done, Place.END))
+            self._weights.go_back(is_body_done=self._progress.done == member.step)
         if self.is_owed:
             self._note(was_main=self._progress.was_main and self._is_main)  # it takes over at the update
             return
@@ -372,6 +427,11 @@ class ScriptBody(ScriptEnd):
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 
+    @property
+    def _is_settled(self) -> bool:
+        """Whether a run that resumes from the last step would go on behind its body."""
+        return self._progress.met == self._member.step != self._progress.left_in
+
     def files(self) -> Mapping[str, Callable[[IO[bytes]], object]]:
         """Return the file with the variables. A resumed run repeats a body that was unfinished, or has left the loop.
 
@@ -379,7 +439,7 @@ class ScriptBody(ScriptEnd):
         """
         step = self._member.step
         has_met = self._progress.met == step
-        is_settled = has_met and self._progress.left_in != step
+        is_settled = self._is_settled
         points = [(step, Place.END)] if is_settled else [(step - 1, Place.END), (step, Place.UPDATE)]
         with omissions.tolerated(NOT_STORED):
             snapshots = self._variables.stored([(step, int(place)) for step, place in points])
@@ -499,7 +559,7 @@ class ScriptAttempt(Attempt):
 
     def __enter__(self) -> Self:
         self.is_open = True
-        return self if self.is_repeated else super().__enter__()
+        return self if self.is_repeated or self.is_cut else super().__enter__()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -5,11 +5,13 @@ must do before the next update: that needs the reader's vote. So the shards don'
 without a request has no further message, and only readers need memory for the whole.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import count, product
 
 import torch
 
+from elaswave.base.device import CPU
+from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range, intersect
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.engines.pipeline.engine import PipelineEngine
@@ -23,10 +25,18 @@ FIELD_BYTES = 8
 
 
 class Requests:
-    """One worker's requests, and its answers to those of others."""
+    """One worker's requests, and its answers to those of others.
+
+    Attributes:
+        entries: those of the sharded state for each weight of the whole model's table: itself, or its slices.
+    """
 
     def __init__(self, engine: PipelineEngine) -> None:
         self._engine = engine
+        layers = engine.stage.layers
+        by_name = grouped((entry.name, entry) for entry in layers.parameter_table.parameters)
+        self._wholes = layers.whole.parameter_table.parameters
+        self.entries = [by_name[whole.name] for whole in self._wholes]
         self._numbers = count(1)  # a note must be greater than the last one
         self._answers = list[PendingMessage]()
         self._answers_epoch = 0
@@ -45,14 +55,15 @@ class Requests:
         for peer in world.peers:
             world.communicator.send_note(peer, REQUEST_TAG, b"".join(x.to_bytes(FIELD_BYTES) for x in (*fields, bits)))
         engine.migration.await_shard()  # a recovery moves parts of the state in the background
+        indices = self._indices(index)
         wholes = {
-            kind: {weight.name: torch.empty(weight.shape, dtype=dtypes[kind]) for weight in self._wholes(index)}
+            kind: [torch.empty(self._wholes[n].shape, dtype=dtypes[kind], device=CPU) for n in indices]
             for kind in asked
         }
         receives = list[PendingMessage]()
         apart = list[tuple[torch.Tensor, torch.Tensor]]()  # slices whose elements lie apart, each with its buffer
-        for kind, weight in product(asked, self._stored(index)):
-            whole = wholes[kind][weight.name]
+        pairs = ((kind, *pair) for kind in asked for pair in zip(wholes[kind], indices, strict=True))
+        for kind, whole, weight in ((kind, whole, weight) for kind, whole, n in pairs for weight in self.entries[n]):
             target = whole if weight.part is None else weight.part.view_in(whole)
             buffer = target.contiguous()
             apart += [(target, buffer)] * (buffer is not target)
@@ -67,7 +78,7 @@ class Requests:
         self.finish_answers()  # other readers would have to wait for what the script does next
         for target, buffer in apart:
             target.copy_(buffer)
-        return {kind: [*by_name.values()] for kind, by_name in wholes.items()}
+        return wholes
 
     def finish_answers(self) -> None:
         """Answer the requests that have come by now, and wait until their senders have the answers."""
@@ -94,7 +105,7 @@ class Requests:
         world = engine.member.world()
         fields = [int.from_bytes(note[start : start + FIELD_BYTES]) for start in range(0, len(note), FIELD_BYTES)]
         match fields:
-            case [_, step, has_finished, number, bits] if peer in world.peers and number <= len(self._wholes(None)):
+            case [_, step, has_finished, number, bits] if peer in world.peers and number <= len(self.entries):
                 if (step, has_finished) != self._state_id():
                     return False
             case _:
@@ -106,7 +117,8 @@ class Requests:
         self._answers_epoch = world.epoch
         self._answers += [
             world.isend(self._own_values(kind, part), world.members.index(peer), ANSWER_TAG, low_priority=True)
-            for kind, weight in product(kinds, self._stored(number - 1 if number else None))
+            for kind, index in product(kinds, self._indices(number - 1 if number else None))
+            for weight in self.entries[index]
             for part in self._parts(world.rank, weight)
         ]
         return True
@@ -116,14 +128,8 @@ class Requests:
         member = self._engine.member
         return member.step, int(member.has_finished)
 
-    def _wholes(self, index: int | None) -> Sequence[Parameter]:
-        wholes = self._engine.stage.layers.whole.parameter_table.parameters
-        return wholes if index is None else wholes[index : index + 1]
-
-    def _stored(self, index: int | None) -> Iterator[Parameter]:
-        """Return the entries of the state for a weight, or for all; a group of workers stores slices."""
-        names = {weight.name for weight in self._wholes(index)}
-        return (weight for weight in self._engine.stage.layers.parameter_table.parameters if weight.name in names)
+    def _indices(self, index: int | None) -> Sequence[int]:
+        return range(len(self.entries)) if index is None else [index]
 
     def _parts(self, shard: int, weight: Parameter) -> Sequence[Range]:
         return intersect(self._engine.shards.layout.ranges(shard), [(weight.start, weight.stop)])

@@ -1,15 +1,18 @@
-"""Lets the script's own modules show their weights while these are trained.
+"""Gives the parameters of the script's modules their memory while the job's own code runs, and after the loop.
 
 If this worker computes with a weight in float32, the script's parameter shares its memory. Otherwise the parameter is
-NaN without memory, and the module raises an error with advice when it is called or saved.
+NaN without memory, and its module raises an error when a callback calls or saves it. `pipeline_script.weights` gives
+parameters their values when the script's own code uses them.
 """
 
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
+from torch.utils.weak import WeakIdKeyDictionary
 
 from elaswave.engines.pipeline.execution.embeddings import protect_layer, protect_script_module, release_script_module
 from elaswave.engines.pipeline.execution.layers import Layers
@@ -19,17 +22,26 @@ from elaswave.engines.pipeline.execution.parameter_table import ParameterTable
 from elaswave.errors import ConfigError, Dismissed
 
 ELSEWHERE = (
-    "this worker doesn't have all its weights; they are here after the loop; to have them now, let every worker call "
-    "model.collect() after optimizer.step()"
+    "this worker doesn't have all its weights here; use them in the body of the loop, outside of callbacks, layers and "
+    "datasets, or after the loop"
 )
 TOO_LATE = "the job was done before this worker could take part; the other workers have the trained weights"
+_NAN = torch.tensor(torch.nan, dtype=torch.float32, device="cpu")
+
+SAVED = WeakIdKeyDictionary()
+"""For each parameter that a job trains: None while it has the job's memory. While it has its own, weak references to
+the tensors that `state_dict()` has returned for it."""
+
+
+def absent_like(parameter: nn.Parameter) -> torch.Tensor:
+    return _NAN.expand(parameter.shape)
 
 
 class ScriptParameters:
     """Keeps the parameters of the script's own modules equal to the weights that this worker trains."""
 
     def __init__(self, script_modules: ScriptModules, table: ParameterTable) -> None:
-        """Index the parameters of the modules that the script has passed as layers, and note their `requires_grad`."""
+        """Index the parameters of the modules that the script has passed as layers."""
         self._script_modules = script_modules
         self._parameters = {
             id(parameter): (parameter, index)
@@ -37,12 +49,7 @@ class ScriptParameters:
             for parameter, (_, index) in zip(module.parameters(), table.of_layer(number), strict=True)
         }
         self._originals = [module for modules in script_modules.originals.values() for module in modules]
-        self._requires_grad = [
-            (parameter, parameter.requires_grad) for module in self._originals for parameter in module.parameters()
-        ]
-        self._shared: list[nn.Parameter] = []  # the script's parameters that this worker computes with
         self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []  # (the script's, the copy that computes)
-        self._noted_versions: list[tuple[int, int]] = []  # address and version counter of each shared one
         self._handles: list[RemovableHandle] = []
         self._refusal_hooks: dict[nn.Module, RemovableHandle] = {}
 
@@ -52,12 +59,21 @@ class ScriptParameters:
     def parameters(self) -> list[nn.Parameter]:
         return [parameter for parameter, _ in self._parameters.values()]
 
+    def indexed(self) -> list[tuple[nn.Parameter, int]]:
+        return [*self._parameters.values()]
+
+    def constants(self) -> dict[nn.Parameter, str]:
+        """Return the other parameters of the script's modules, with their names: frozen ones of a pretrained model."""
+        named = (item for module in self._originals for item in module.named_parameters(type(module).__name__))
+        return {parameter: name for name, parameter in named if parameter not in self}
+
     def follow(self, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
         """Let the script's parameters share memory with the weights that this worker computes with; others get NaN.
 
         `computing` has the parameters of each layer that this worker holds in the new layout.
         """
         if not self._handles:
+            SAVED.update((parameter, None) for parameter in self.parameters())
             for module in self._originals:
                 protect_script_module(module)
                 self._handles += [
@@ -71,16 +87,14 @@ class ScriptParameters:
                 self._script_modules.modules[number].parameters(), computing[number], strict=True
             )
         ]
-        self._shared = [of_script for of_script, parameter in pairs if of_script is parameter]
         self._separate = [(of_script, parameter) for of_script, parameter in pairs if of_script is not parameter]
-        shared_ids = set(map(id, self._shared))
+        shared_ids = {id(of_script) for of_script, parameter in pairs if of_script is parameter}
         for parameter, _ in self._parameters.values():
             if id(parameter) not in shared_ids:
-                parameter.data = torch.tensor(torch.nan, dtype=torch.float32).expand(parameter.shape)
+                parameter.data = absent_like(parameter)
         for number, module in self._script_modules.modules.items():
             lacks_weights = any(id(parameter) not in shared_ids for parameter in module.parameters())
             self._mark_missing(number, absent=lacks_weights)
-        self.note_versions()
 
     def dismiss(self) -> None:
         """Mark all weights as missing, as this worker has not trained and will not."""
@@ -88,26 +102,13 @@ class ScriptParameters:
         for module in self._originals:
             vars(module)[ABSENT] = TOO_LATE
 
-    def note_versions(self) -> None:
-        """Store versions and addresses of the weights, so that `script_changes` can detect changes."""
-        self._noted_versions = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
-
-    def script_changes(self) -> tuple[bool, bool]:
-        """Return whether the script has replaced the memory of a shared parameter, and whether it has written into one.
-
-        Also passes hooks that the script has registered since on to the parameters of the computation.
-        """
+    def share_hooks(self) -> None:
+        """Pass hooks that the script has registered since on to the parameters of the computation."""
         for of_script, parameter in self._separate:
             share_hooks(of_script, parameter)
-        present = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
-        if present == self._noted_versions:
-            return False, False
-        addresses, versions = zip(*present, strict=True)
-        old_addresses, old_versions = zip(*self._noted_versions, strict=True)
-        return addresses != old_addresses, versions != old_versions
 
-    def has_requires_grad_changed(self) -> bool:
-        return any(parameter.requires_grad is not before for parameter, before in self._requires_grad)
+    def note_versions(self) -> None:
+        """Do nothing."""
 
     def fill(self, values: Callable[[int], torch.Tensor]) -> None:
         """Give every parameter of the script the memory of the `values` for its index."""
@@ -117,15 +118,15 @@ class ScriptParameters:
             self._mark_missing(number, absent=False)
 
     def release(self) -> None:
-        """Remove the hooks that protect the script's modules during training, and stop watching their parameters."""
+        """Remove the hooks that protect the script's modules during training."""
         for handle in self._handles:
             handle.remove()
         for module in self._originals:
             release_script_module(module)
         self._handles = []
-        self._shared = []
         self._separate = []
-        self._noted_versions = []
+        for parameter in self.parameters():
+            SAVED.pop(parameter, None)
 
     def _mark_missing(self, number: int, *, absent: bool) -> None:
         """Make the script's modules of a layer raise when called while their weights are `absent`, or undo that."""
@@ -142,16 +143,21 @@ class ScriptParameters:
 
 
 def _refuse_if_absent(module: nn.Module, *_: object) -> None:
-    """Raise an error with advice when the script calls or saves a module whose weights this worker lacks."""
-    if (why := vars(module).get(ABSENT)) is not None:
-        raise Dismissed(why) if why == TOO_LATE else ConfigError("model", type(module).__name__, why)
+    """Raise an error with advice when a module is called or saved whose weights this worker lacks, and can't fetch."""
+    if (why := vars(module).get(ABSENT)) == TOO_LATE:
+        raise Dismissed(why)
+    if why is not None and any(parameter.data_ptr() == _NAN.data_ptr() for parameter in module.parameters()):
+        raise ConfigError("model", type(module).__name__, why)
 
 
 def _clone_saved_weights(module: nn.Module, state: dict[str, Any], prefix: str, metadata: object) -> None:
-    """Copy weights that are saved, as later steps write into their memory, which also contains other data."""
-    for name, _ in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
-        if name in state and not state[name].requires_grad:
-            state[name] = state[name].clone()
+    """Have weights that are saved copied before a later step writes into their memory; see `SAVED`."""
+    for name, parameter in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
+        if name in state and parameter in SAVED and state[name] is not parameter:
+            if SAVED[parameter] is None:
+                state[name] = state[name].clone()
+            else:
+                SAVED[parameter].append(weakref.ref(state[name]))
 
 
 class EvaluationModel:
@@ -165,17 +171,17 @@ class EvaluationModel:
         for module in self._modules:
             protect_layer(module)
         self.parameters: dict[int, nn.Parameter] = {}
-        self._own_parameters: list[tuple[nn.Parameter, int]] = []
+        self.own_parameters: list[tuple[nn.Parameter, int]] = []
         for number, module in enumerate(self._modules):
             named = dict(module.named_parameters())
             for name, index in layers.parameter_table.of_layer(number):
                 self.parameters.setdefault(index, named[name])
                 if not is_of_script(named[name]):
-                    self._own_parameters.append((named[name], index))
+                    self.own_parameters.append((named[name], index))
 
     def bind(self, values: Callable[[int], torch.Tensor]) -> None:
         """Point the parameters that aren't the script's own to `values`, a function of their index in the table."""
-        for parameter, index in self._own_parameters:
+        for parameter, index in self.own_parameters:
             parameter.data = values(index)
 
     def __call__(self, x: Any) -> Any:

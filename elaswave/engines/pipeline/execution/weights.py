@@ -18,7 +18,7 @@ from elaswave.base.device_copies import Wait
 from elaswave.base.grouping import grouped
 from elaswave.engines.pipeline.execution.module_copies import ALIGNMENT, with_same_hooks
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets
-from elaswave.state.numerics.digests import Digests, Piece
+from elaswave.state.numerics.digests import Digests, Piece, combine, digest
 from elaswave.state.zero.schema import MASTER
 
 Parts = Iterable[tuple[tuple[int, int], torch.Tensor]]  # global ranges of elements, and their values
@@ -47,6 +47,7 @@ class Weights:
         self._allocate = allocate
         self._aligns = aligns
         self.versions: dict[int, int] = {}  # per unit, the step whose weights it has; incomplete units are missing
+        self.changes: dict[int, int] = {}  # per unit, what `overwrite` has added to the digest of that version
         self.has_new_memory = True  # the memory of some unit has changed; reset by whoever handles this
         self.device_parts: Callable[[int, int], Parts | None] = lambda unit, version: None  # on the device, if any
         self._memory: dict[BucketKey, torch.Tensor] = {}
@@ -68,6 +69,7 @@ class Weights:
             if before.versions.get(unit) == version:
                 new._units[unit] = before._units[unit]
                 new.versions[unit] = version
+        new.changes = {unit: change for unit, change in before.changes.items() if unit in new.versions}
         return new
 
     def flat(self, key: BucketKey) -> torch.Tensor:
@@ -102,8 +104,21 @@ class Weights:
         values = values.to(self.dtype)
         self._units[unit] = values if self._is_aligned(unit, values) else self._aligned_memory(unit).copy_(values)
         self._misaligned.pop(unit, None)
+        self.changes.pop(unit, None)
         self.has_new_memory = True
         self.versions[unit] = version
+
+    def overwrite(self, unit: int, parts: Iterable[tuple[int, torch.Tensor]]) -> None:
+        """Replace flat parts of a unit, each given with its global position, in a copy: the unit may be the shard's."""
+        self.await_arrival()
+        bounds = self.buckets.parameter_table.unit_bounds[unit]
+        values = self._aligned_memory(unit).copy_(self._units[unit])
+        before = digest([bounds], {MASTER: values})
+        for start, part in parts:
+            values[start - bounds[0] :][: len(part)] = part
+        change = self.changes.get(unit, 0) + digest([bounds], {MASTER: values}) - before
+        self.put(unit, values, self.versions[unit])
+        self.changes[unit] = change
 
     def begin_version(self, provided: Mapping[BucketKey, torch.Tensor] | None = None) -> None:
         """Invalidate all weights, and prepare each bucket's memory to be filled with those of the next step.
@@ -114,6 +129,7 @@ class Weights:
         """
         self.await_arrival()
         self.versions = {}
+        self.changes = {}
         before_misaligned = self._misaligned
         self._misaligned = {}
         provided = provided or {}
@@ -184,11 +200,10 @@ class Weights:
             digests.add_pieces(tuple(on_device), [*on_device.values()])
         return units
 
-    @staticmethod
-    def differing_units(units: Iterable[int], expected: Sequence[int], digests: Digests) -> list[int]:
+    def differing_units(self, units: Iterable[int], expected: Sequence[int], digests: Digests) -> list[int]:
         """Return the layers or tied weights (units) whose checksum from `start_digests` is not the `expected` one."""
         results = digests.results()
-        return [unit for unit in units if results.get(unit, 0) != expected[unit]]
+        return [unit for unit in units if results.get(unit, 0) != combine([expected[unit], self.changes.get(unit, 0)])]
 
     def invalidate(self, units: Iterable[int]) -> None:
         for unit in units:
