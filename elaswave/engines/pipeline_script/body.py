@@ -382,6 +382,7 @@ class ScriptBody(ScriptEnd):
         variables.pass_on(world, source, newcomers, [(step, place) for step, place in points] if newcomers else [])
         if world.rank in newcomers:
             variables.of_main.load(_main_values_for(of_main, progress))
+            self._engine.stage.loss.load(loss_gradients)
             self._earlier_of_main = earlier_of_main
             self._note(done=progress.done)
             is_past_loop = not (self._is_main and progress.met < member.step)
@@ -447,6 +448,7 @@ class ScriptBody(ScriptEnd):
             if is_settled or not has_met:
                 of_main = _main_values_for(self._variables.of_main.state(), self._progress)
             state = {"snapshots": snapshots, "loss": self._member.loss, "of_main": for_checkpoint(of_main)}
+            state["loss_gradients"] = self._engine.stage.loss.state()
             return {VARIABLES_FILE: saved_values.saver(state)}
         return {VARIABLES_FILE: saved_values.saver(None)}
 
@@ -462,6 +464,7 @@ class ScriptBody(ScriptEnd):
             self._variables.restore(state["snapshots"], tells=world.rank == 0)
             self._variables.of_main.load(state["of_main"])
             member.set_loss(state["loss"])
+            self._engine.stage.loss.load(state.get("loss_gradients", ()))
             step -= (step, Place.END) not in self._variables
         else:
             self._variables.take((step, Place.END))
