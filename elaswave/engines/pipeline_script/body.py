@@ -172,9 +172,7 @@ class ScriptBody(ScriptEnd):
     def begin(self) -> None:
         super().begin()
         layers = chain.from_iterable(self._engine.stage.layers.script_modules.originals.values())
-        self._variables = Variables(
-            self._member, [*self._given, *layers], {"requires_grad": self._weights.freezing.variable}
-        )
+        self._variables = Variables(self._member, [*self._given, *layers])
 
     def _note(self, **progress: Any) -> None:
         self._progress = self._progress._replace(**progress)
@@ -373,9 +371,11 @@ class ScriptBody(ScriptEnd):
         message = None
         if world.rank == source:
             main_values = variables.of_main.state(), self._earlier_of_main
-            message = variables.points_up_to(last_point), *main_values, self._held_attempts(), member.loss
-            message += (self._weights.writes.state(),)
-        points, of_main, earlier_of_main, attempts, loss, writes = states.broadcast(world, message, source)
+            of_step = member.loss, self._engine.stage.loss.state(), self._weights.writes.state()
+            message = variables.points_up_to(last_point), *main_values, self._held_attempts(), *of_step
+        points, of_main, earlier_of_main, attempts, loss, loss_gradients, writes = states.broadcast(
+            world, message, source
+        )
         member.set_loss(loss)
         if world.rank in newcomers or self._progress.met < progress.met:
             self._weights.writes.load(writes)

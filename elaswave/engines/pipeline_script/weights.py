@@ -27,7 +27,7 @@ from elaswave.engines.pipeline_script.freezing import CONSTANT, Freezing
 from elaswave.engines.pipeline_script.writes import Entries, PendingWrites, digest_in_state
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.digests import digest_of_all
-from elaswave.state.zero.schema import MASTER, hash_of
+from elaswave.state.zero.schema import MASTER
 
 STORAGE_USERS = Patch(
     name="storage-users",
@@ -117,6 +117,7 @@ class ScriptWeights:
         self._weights = [Weight(entry.name, index, []) for index, (entry, *_) in enumerate(entries)]
         self._subclasses = dict[type[nn.Parameter], type[nn.Parameter]]()
         self._watched = dict[int, tuple[Weight, nn.Parameter, type[nn.Parameter]]]()  # by id, with the plain class
+        self._of_handle = list[nn.Parameter]()
         self._used = list[Weight]()
         self._fetched = dict[int, torch.Tensor]()  # by index, until the job's code goes on
         self._num_fetches = 0
@@ -130,7 +131,7 @@ class ScriptWeights:
         for parameter, name in constants.items():
             self._watch(parameter, Weight(name, None, []))
         self.writes = PendingWrites(engine, entries)
-        self.freezing = Freezing(engine, [weight.parameters for weight in self._weights], constants)
+        self._freezing = Freezing(engine, [weight.parameters for weight in self._weights], constants)
 
     def _watch(self, parameter: nn.Parameter, weight: Weight) -> None:
         plain = type(parameter)
@@ -140,11 +141,15 @@ class ScriptWeights:
         self._watched[id(parameter)] = weight, parameter, plain
 
     def watch_handle(self, parameters: Iterable[tuple[nn.Parameter, int]]) -> None:
-        """Also watch these parameters of the model's handle, by the index of their weight; only in a pause."""
+        """Watch these parameters of the model's handle in place of its earlier ones; only in a pause."""
+        for earlier in self._of_handle:
+            weight, *_ = self._watched.pop(id(earlier))
+            weight.parameters[:] = [parameter for parameter in weight.parameters if parameter is not earlier]
+        self._of_handle = []
         for parameter, index in parameters:
+            self._of_handle.append(parameter)
             parameter.data = absent_like(parameter)
             self._watch(parameter, self._weights[index])
-        self.freezing.restore(is_forced=True)
 
     def _find_earlier_sharing(self) -> None:
         """Leave the memory of a parameter to the tensors of the script that share it, and train a copy."""
@@ -161,7 +166,6 @@ class ScriptWeights:
     def arm(self) -> None:
         """Notice the use of parameters from now on, as the script's code follows."""
         if not self.is_running:
-            self.freezing.restore()
             for _, parameter, plain in self._watched.values():
                 parameter.__class__ = self._subclasses[plain]
             self.is_running = True
@@ -180,7 +184,6 @@ class ScriptWeights:
         self.is_running = False
         for _, parameter, plain in self._watched.values():
             parameter.__class__ = plain
-        self.freezing.note()
         self._fetched = {}
         self._num_fetches = 0
         if self._used:
@@ -266,7 +269,6 @@ class ScriptWeights:
 
     def final(self, committed: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Return the weights that the script keeps after its loop, given those of the last step."""
-        self.freezing.restore()
         written = self.writes.present
         values = [written[n].values.clone() if n in written else value for n, value in enumerate(committed)]
         pairs = zip(self._weights, values, strict=True)
@@ -315,9 +317,9 @@ class ScriptWeights:
         """Let the layers compute with what the script has set; raise ConfigError for what can't take effect."""
         if self._refusal is not None:
             raise self._refusal
-        self.freezing.give_to_layers()
+        self._freezing.give_to_layers()
         self.writes.give_to_layers()
 
     def agreement(self) -> int:
         """Return 32 bits for what the script has done to the weights of the open step, which the vote compares."""
-        return hash_of((self.writes.present.change, self.freezing.variable.flags)) >> 16
+        return hash((self.writes.present.change, self._freezing.flags)) & 0xFFFFFFFF

@@ -5,7 +5,7 @@ values, and so reaches the snapshots as atomically as any other. Until then they
 variables: a repeated body begins without its writes, and new workers and checkpoints get those of a finished one.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch

@@ -45,8 +45,8 @@ class ScriptParameters:
         self._script_modules = script_modules
         self._parameters = {
             id(parameter): (parameter, index)
-            for number, module in script_modules.modules.items()
-            for parameter, (_, index) in zip(module.parameters(), table.of_layer(number), strict=True)
+            for number, listed in script_modules.listed.items()
+            for parameter, (_, index) in zip(listed, table.of_layer(number), strict=True)
         }
         self._originals = [module for modules in script_modules.originals.values() for module in modules]
         self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []  # (the script's, the copy that computes)
@@ -83,9 +83,7 @@ class ScriptParameters:
         pairs = [
             (of_script, parameter)
             for number in self._script_modules.modules.keys() & computing.keys()
-            for of_script, (parameter, _) in zip(
-                self._script_modules.modules[number].parameters(), computing[number], strict=True
-            )
+            for of_script, (parameter, _) in zip(self._script_modules.listed[number], computing[number], strict=True)
         ]
         self._separate = [(of_script, parameter) for of_script, parameter in pairs if of_script is not parameter]
         shared_ids = {id(of_script) for of_script, parameter in pairs if of_script is parameter}
@@ -173,11 +171,10 @@ class EvaluationModel:
         self.parameters: dict[int, nn.Parameter] = {}
         self.own_parameters: list[tuple[nn.Parameter, int]] = []
         for number, module in enumerate(self._modules):
-            named = dict(module.named_parameters())
-            for name, index in layers.parameter_table.of_layer(number):
-                self.parameters.setdefault(index, named[name])
-                if not is_of_script(named[name]):
-                    self.own_parameters.append((named[name], index))
+            for parameter, index in layers.parameters_in(number, module):
+                self.parameters.setdefault(index, parameter)
+                if not is_of_script(parameter):
+                    self.own_parameters.append((parameter, index))
 
     def bind(self, values: Callable[[int], torch.Tensor]) -> None:
         """Point the parameters that aren't the script's own to `values`, a function of their index in the table."""

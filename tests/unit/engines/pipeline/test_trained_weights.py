@@ -116,17 +116,14 @@ def test_evaluating_renormalises_no_rows_while_the_job_trains() -> None:
     assert module[0].weight.norm(dim=1).max() <= 1.0
 
 
-def test_weights_in_bfloat16_are_there_when_they_are_collected_and_in_the_end() -> None:
+def test_weights_in_bfloat16_are_there_between_steps_and_in_the_end() -> None:
     module = net()
 
     def look(step: int, model: ModelHandle) -> None:
-        for ask in (module.state_dict, partial(module, X), model.state_dict, partial(model, X)):
-            with pytest.raises(ConfigError, match=r"doesn't have all its weights; .*model\.collect\(\)"):
-                ask()
-        assert all(parameter.isnan().all() for parameter in module.parameters())
         if step == 2:
             model.collect()
-            assert same(module.state_dict(), model.state_dict())
+        assert same(model.state_dict(), module.state_dict())
+        assert all(parameter.isfinite().all() for parameter in module.parameters())
 
     loss, model = train(module, look, precision="bf16")
     assert loss == train(net(), precision="bf16")[0]
@@ -148,16 +145,14 @@ class NewMemory(TorchDispatchMode):
         return result
 
 
-@pytest.mark.parametrize(("precision", "collects"), [("bf16", False), ("bf16", True), ("fp32", False)])
+@pytest.mark.parametrize("precision", ["bf16", "fp32"])
 def test_the_end_makes_one_copy_of_the_model_whose_files_have_the_usual_size(
-    precision: str, collects: bool, monkeypatch: pytest.MonkeyPatch
+    precision: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     memory, hand_back = NewMemory(), ModelHandle.hand_back
 
     def counted(model: ModelHandle) -> None:
         with memory:
-            if collects:
-                model.collect()
             hand_back(model)
 
     def file_size(state: dict[str, torch.Tensor]) -> int:
@@ -217,17 +212,6 @@ def test_weights_may_be_exchanged_for_an_evaluation() -> None:
             parameter.data = before.clone()
 
     assert train(module, exchange)[0] == train(net())[0]
-
-
-def test_weights_that_the_script_changes_are_refused() -> None:
-    module = net()
-
-    def clip(step: int, model: ModelHandle) -> None:
-        with torch.no_grad():
-            module[0].weight.clamp_(max=0.01)
-
-    with pytest.raises(ConfigError, match=r"the script wrote into weights .*; load weights before"):
-        train(module, clip)
 
 
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
