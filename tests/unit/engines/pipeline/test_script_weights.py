@@ -196,16 +196,17 @@ def test_writes_count_although_the_next_step_is_skipped() -> None:
 
 def test_a_flipped_bit_is_found_beside_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
     wanted = Clamps().in_pipeline()
-    forward, flips = Stage.forward, iter([1.0])
+    forward = Stage.forward
+    FAILURES.release()
 
     def flipping(stage: Stage, step: int, *arguments: Any) -> Any:
-        if step == 3:
-            stage.weights.unit(0)[0] += next(flips, 0.0)  # type: ignore[index]
+        if step == 3 and FAILURES.acquire(blocking=False):
+            stage.weights.unit(0)[0] += 1  # type: ignore[index]
         return forward(stage, step, *arguments)
 
     monkeypatch.setattr(Stage, "forward", flipping)
     assert_same(Clamps().in_pipeline(), wanted)
-    assert next(flips, None) is None
+    assert FAILURES.locked()
 
 
 def count_calls(monkeypatch: pytest.MonkeyPatch, owner: object, name: str) -> list[object]:
