@@ -44,7 +44,7 @@ DIFFERS = (
 )
 
 
-class Follower:
+class ScriptFollower:
     """Keeps a stage's copies equal to the script's modules."""
 
     def __init__(self, stage: Stage) -> None:
