@@ -171,3 +171,37 @@ def test_too_little_memory_ends_with_advice():
     finally:
         pretend.limit_memory(1 << 36)
     assert "too little memory for this worker: lower training.micro_batch_size" in caught.value.__notes__[0]
+
+
+class Masked(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 4)
+        self.scale, self.act = 1.0, nn.Tanh()
+        self.register_buffer("mask", torch.ones(4))
+        self.register_buffer("rows", torch.zeros(()))
+
+    def forward(self, x):
+        self.rows += len(x)
+        return self.act(super().forward(x) * self.scale) * self.mask
+
+
+def test_a_layer_there_follows_the_script_and_gives_it_its_notes():
+    def train_changing(*overrides):
+        torch.manual_seed(0)
+        net, data = nn.Sequential(Masked(), nn.Linear(4, 4)), TensorDataset(*torch.randn(2, 16, 4))
+        losses = []
+        with ew.join(ew.load_config(None, ["--training.steps=4", "--run.progress=false", *overrides])) as job:
+            model = job.pipeline(net, data, loss=nn.MSELoss())
+            optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
+            for attempt in job.attempts():
+                with attempt:
+                    model.forward_backward(attempt.micro_batches)
+                    optimizer.step()
+                    losses.append(attempt.loss)
+                    net[0].scale *= 2
+                    net[0].mask[attempt.step - 1] = 0
+                    if attempt.step == 2:
+                        net[0].act = nn.Sigmoid()
+        return losses, net[0].rows.item()
+
+    assert train_changing() == (train_changing("--training.device=cpu")[0], 64)

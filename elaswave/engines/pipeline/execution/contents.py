@@ -169,7 +169,9 @@ class Contents:
 
     def add(self, roots: Mapping[str, Any], table_of: Callable[[Any], Any] = table_of) -> None:
         """Note what further roots lead to; `table_of` gives the entries of the roots themselves."""
-        queue = deque(((name,), (name,), root, DEPTH_MAX + 1) for name, root in roots.items())
+        queue = deque[tuple[Path, Path, Any, int]](
+            ((name,), (name,), root, DEPTH_MAX + 1) for name, root in roots.items()
+        )
         while queue:
             path, slot, thing, depth = queue.popleft()
             if (known := self._reached.get(id(thing))) is not None:
