@@ -74,6 +74,7 @@ class OptimizerHandle:
         self.options_digest = 0  # of what the script has set for the open step; the vote compares it
         given = _given_optimizers(make, schedule)
         model.stand_ins.given_optimizers = [optimizer for optimizer, _ in given]
+        model.adopt_loss([optimizer for optimizer, _ in given])
         table = model.stage.layers.parameter_table
         config = engine.member.config
         if not isinstance(make, ConfiguredOptimizer) and "clip_norm" not in config.training.model_fields_set:
