@@ -21,7 +21,8 @@ def trained(device: str, precision: str) -> list[torch.Tensor]:
     own_optimizer = torch.optim.SGD([bias], lr=0.1)
 
     def loss(output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        return F.cross_entropy(frozen(output) * scale + bias, targets) + 0.01 * net[0].weight.square().sum()
+        logits = frozen(output.float()) * scale + bias  # this device's autocast casts nothing
+        return F.cross_entropy(logits, targets) + 0.01 * net[0].weight.square().sum()
 
     training = {"steps": 3, "train_batch_size": 8, "device": device, "precision": precision}
     with ew.join(ew.Config(training=training, run={"progress": False})) as job:

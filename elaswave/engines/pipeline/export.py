@@ -47,7 +47,8 @@ def export_pretrained(folder: Path, target: Path) -> Manifest:
     if saved is model:
         _tie_head_as_trained(model, manifest)
     state = model.state_dict(keep_vars=True)
-    shapes = manifest.whole_shapes
+    # The parameters of a loss are stored as a further layer, which is no part of the model.
+    shapes = {name: x for name, x in manifest.whole_shapes.items() if name in state or not name.startswith("loss.")}
     if others := [name for name, shape in shapes.items() if name not in state or state[name].shape != shape]:
         raise ConfigError("--transformers", str(folder), f"{others[0]} does not fit the model of {source}")
     model.load_state_dict(read_parameters(folder), strict=False)

@@ -90,7 +90,7 @@ class Rescaler:
             return None
         if self._has_wrong_size(vote) and present.loss_changes < self._last_loss_change:
             return replace(present, loss=present.loss * vote.correction or 1.0, loss_changes=present.loss_changes + 1)
-        return self.agree_on_scales() if self.needs_rescaling(vote) else None
+        return self._agree_on_scales() if self._needs_rescaling(vote) else None
 
     def _has_wrong_size(self, vote: Vote) -> bool:
         """Return whether foreign code in a backward pass has seen gradients of another size than in torch."""
@@ -106,7 +106,7 @@ class Rescaler:
             correction = 1.0 if self._sums_squares() else vote.correction
             stage.loss.reduce_gradients(self._member.world(), stage.gradients.of_loss, addends, correction)
 
-    def needs_rescaling(self, vote: Vote) -> bool:
+    def _needs_rescaling(self, vote: Vote) -> bool:
         """Return whether the step must be computed again, as gradients did not fit their fixed-point sums."""
         fit = vote.fit[self._num_marks :]
         if not fit:
@@ -126,7 +126,7 @@ class Rescaler:
             return present
         return present.shifted(scales.decode_shifts(vote.fit[self._num_marks :]), squared=self._sums_squares())
 
-    def agree_on_scales(self) -> scales.Scales:
+    def _agree_on_scales(self) -> scales.Scales:
         """Agree on fixed-point scales that the gradients fit, for computing the step again. Collective.
 
         If a member is lost meanwhile, members that have the new scales by then share them in the recovery.

@@ -8,7 +8,6 @@ from torch import nn
 from elaswave.engines.pipeline.execution.attributes import agree
 
 PROBE_SCALE = 2.0**20
-UNKNOWN_SCALE = "a hook has seen gradients of another scale than in torch"
 
 
 def has_gradient_hooks(layers: Iterable[nn.Module]) -> bool:

@@ -346,7 +346,7 @@ class Loss:
         if self.has_single_samples and self.count.weight > 0:
             self._divisor = (1 if self.is_sum else self.count.weight) * self.samples_per_step
         elif step_weight:
-            step_weight /= self.factor or 1.0
+            step_weight /= self.factor
             self.count = self.count._replace(weight=self.count.weight * self.targets_per_step / step_weight)
             total = total * (self.targets_per_step / step_weight)
         if self.is_sum:

@@ -25,6 +25,7 @@ from elaswave.engines.pipeline.models.transformer import FLOAT32
 from elaswave.errors import ConfigError
 from elaswave.state.generator_search import reachable
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
+from elaswave.state.zero.schema import eagerly
 
 UNKNOWN = (
     "uses a parameter of shape {} that would get no gradient; give job.pipeline a loss= that takes it from your own "
@@ -111,7 +112,7 @@ class LossTensors:
             used.add(id(x))
             return x
 
-        with restoring(GLOBAL_GENERATORS), suppress(Exception):  # the first step raises what is wrong
+        with restoring(GLOBAL_GENERATORS), eagerly(), suppress(Exception):  # the first step raises what is wrong
             x = cast(inputs, torch.float32)
             for number in range(layers.num_layers):
                 x = layers.build(number)(x)

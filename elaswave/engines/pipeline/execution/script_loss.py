@@ -21,6 +21,7 @@ from elaswave.engines.pipeline.execution.loss_tensors import LossTensors
 from elaswave.engines.pipeline.execution.loss_trials import RETURN_SUM, Kind, LossTrials
 from elaswave.engines.pipeline.execution.modules import tensors_in
 from elaswave.errors import ConfigError
+from elaswave.state.zero.schema import eagerly
 
 
 class ScriptLoss(Loss):
@@ -109,7 +110,8 @@ class ScriptLoss(Loss):
         batch = (output, copy_to_device(targets, self._device)) if self._tensors.reached else (fetch(output), targets)
         num_samples = self.samples_per_step // self.micro_batches_per_step
         is_whole = self.micro_batches_per_step == 1
-        self._trials.run(batch, num_samples, is_whole=is_whole, is_size_chosen=self._is_size_chosen)
+        with eagerly():  # other shapes would use up the recompilations, and so change this worker's bits
+            self._trials.run(batch, num_samples, is_whole=is_whole, is_size_chosen=self._is_size_chosen)
         promises_sum = self._gives_count or self.is_sum
         if self._trials.kind is Kind.MIXED and not promises_sum:
             why = f"adds a sum over the samples to a mean over them; make both means, or {RETURN_SUM}"
