@@ -342,3 +342,11 @@ def test_a_function_whose_optimizer_would_know_the_scripts_parameters_is_refused
     script = Script(by_attribute)
     with pytest.raises(ConfigError, match="hand over the optimizer itself"):
         script.in_job(make=lambda groups: Knows(groups, script.optimizer.factor_of))
+
+
+def test_a_frozen_parameter_has_no_state():
+    def make(net: nn.Module) -> AdamW:
+        net[2].weight.requires_grad_(False)
+        return AdamW(net.parameters())
+
+    check(Script(make, after=note_state).in_job(), Script(make, after=note_state).in_torch())
