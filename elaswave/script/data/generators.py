@@ -12,21 +12,34 @@ The seeds that the script has given them enter the job's seed, which a resumed r
 """
 
 import hashlib
+import itertools
 import random
-from collections.abc import Generator, Iterable, Mapping
+import threading
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import CO_OPTIMIZED
+from secrets import randbits
 from typing import Any
 
 import numpy as np
 import torch
 
+from elaswave.base.patches import Patch
 from elaswave.base.user_code import is_of_product, is_user_code
+from elaswave.script.assigned import assigned
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.variables.objects import attributes_of, frames_above
 from elaswave.state import rng_resharding
 from elaswave.state.generator_search import named_by, reachable
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, key_of, restoring, state_text
+
+NUMPY_ENTROPY = Patch(
+    name="numpy-entropy",
+    replaces=("numpy.random.bit_generator:randbits",),
+    reason="A generator that a batch makes without a seed, as by `default_rng()`, draws the same numbers everywhere.",
+    tested="numpy",
+    switch="Give it a seed.",
+)
 
 
 class OwnGenerators:
@@ -37,6 +50,7 @@ class OwnGenerators:
     """
 
     def __init__(self) -> None:
+        NUMPY_ENTROPY.check()
         self.keys: dict[Any, int] = {}
         self.of_attributes: list[Any] = []
 
@@ -59,10 +73,25 @@ class OwnGenerators:
 
     @contextmanager
     def seeded(self, *position: int) -> Generator[None]:
-        """Seed the generators by a position within this context, and give them their states back afterwards."""
-        with restoring(self.keys):
+        """Seed the generators by a position within this context, and give them their states back afterwards.
+
+        A generator of numpy that is made there without a seed gets one from the position, too.
+        """
+        with restoring(self.keys), assigned(np.random.bit_generator, randbits=_entropy_of(position)):
             self.seed(*position)
             yield
+
+
+def _entropy_of(position: Sequence[int]) -> Callable[[int], int]:
+    """Return a stand-in for the operating system's random bits, which this thread draws from a position."""
+    thread = threading.get_ident()
+    numbers = itertools.count()
+
+    def draw(num_bits: int) -> int:
+        is_own = threading.get_ident() == thread
+        return random.Random(key_of(*position, next(numbers))).getrandbits(num_bits) if is_own else randbits(num_bits)
+
+    return draw
 
 
 def seeds_in(roots: Mapping[str, Any]) -> list[int]:

@@ -56,5 +56,5 @@ class CheckedLoop(LoopCore):
         )
         self.running = RunningValues(self, hints)
         self.replayed = ReplayedSteps(self, hints)
-        self.checkpointing = Checkpointing(self, self.replayed.verification)
+        self.checkpointing = Checkpointing(self, self.replayed, self.running)
         self.own_seeds = list[int]()

@@ -268,6 +268,12 @@ class Replay:
         noted = {call_site: [*numbers] for call_site, numbers in self.numbers.noted.items()}
         self._exit_line = [*self._new_events, ReplayEvent(ReplayKind.COMMIT, noted, AT_EXIT)]
 
+    def store_open_step(self) -> None:
+        """Let a last checkpoint have the present step, which the script has left without a commit."""
+        if not self._exit_line:
+            self.note_exit()
+        self._stored_exit_line = self._exit_line if self.is_recorded else []
+
     @property
     def has_stored_exit(self) -> bool:
         """Whether a resumed run would replay the last step up to where the script has left its loop."""

@@ -50,6 +50,7 @@ class ScalarReadReplay:
     Attributes:
         is_active: the script's code runs, outside of the loop over batches, where each worker has other numbers.
         noted: by call site, the numbers since the last `take_noted`.
+        on_guess: called before a replay gives the script a result of its own, as the journal has none.
     """
 
     def __init__(self) -> None:
@@ -60,6 +61,7 @@ class ScalarReadReplay:
         """
         self.is_active = False
         self.noted: dict[str, list[Any]] = {}
+        self.on_guess: Callable[[], None] = lambda: None
         self._elements_left = ELEMENTS_MAX
         self._given: dict[str, deque[Any]] | None = None
         self._thread = threading.main_thread().ident
@@ -89,6 +91,8 @@ class ScalarReadReplay:
         try:
             if self._given is not None:
                 waiting = self._given.get(call_site_of(caller))
+                if not waiting:
+                    self.on_guess()
                 return _decoded(waiting.popleft(), compute) if waiting else compute()
             value = compute()
             if type(value) is not complex and tensor.numel() <= self._elements_left:

@@ -26,7 +26,9 @@ from elaswave.script.replay.fallback import Fallback
 from elaswave.script.replay.inspection import SkippableStepFinder, SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import CountingProbe
+from elaswave.script.replay.unfinished_step import UnfinishedStep
 from elaswave.script.replay.verification import Verification
+from elaswave.script.variables.objects import class_of_script
 from elaswave.state import rng_resharding
 from elaswave.state.placeholders import is_sharded
 
@@ -43,6 +45,7 @@ class ReplayedSteps:
         inspector: finds the steps that a replay can skip.
         fallback: starts a new process if a replay has gone wrong.
         verification: checks the replay of a resumed run.
+        unfinished: completes the step in which an error has ended the earlier run.
         needs_batches: a framework's loop over batches runs code of the script, which may need to have run in every
             step.
     """
@@ -53,6 +56,7 @@ class ReplayedSteps:
         self.inspector = SkippableStepFinder(loop, hints)
         self.fallback = Fallback(loop.member, loop.workers, loop.replay, lambda: loop.status.present_step is not None)
         self.verification = Verification(loop.member, loop.workers, loop.replay, loop.status, self.fallback)
+        self.unfinished = UnfinishedStep(loop)
         self.needs_batches = True
         self._batch: Any = NO_BATCH
         self._probes = CountingProbe(loop.script.reachable_objects)
@@ -209,6 +213,7 @@ class ReplayedSteps:
         """End a replayed step: consume its commit event, and advance the data position if it had batches."""
         loop = self._loop
         loop.replay.take(ReplayKind.COMMIT)
+        self.unfinished.note_end()
         if step.passes:
             batches = loop.data.batches
             is_epoch_over = step.ends_epoch and (batches.has_epochs or not batches.stream)  # else a later loop reads on
@@ -287,8 +292,11 @@ class ReplayedSteps:
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Hide the gradients from an optimizer, so that its step does nothing in a replay.
 
-        Each optimizer needs a state that scripts may look at. Unless that is known, it steps once with gradients.
+        Each optimizer needs a state that scripts may look at. Unless that is known, it steps once with gradients. One
+        that the script defines may rely on them, so it gets them as long as the weights are worthless.
         """
+        if class_of_script(optimizer) and not self._loop.replay.is_live:
+            return
         if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.is_live:
             self._stepped_optimizers.add(id(optimizer))
             if not shortcuts.give_zero_moments(optimizer):

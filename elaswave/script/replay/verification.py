@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.log import worker_log
+from elaswave.core.ending import note_left_out
 from elaswave.core.identity import digest_of, versions
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
@@ -125,7 +126,9 @@ class Verification:
             raise ConfigError(RESUME_SETTING, str(self._member.checkpoints.origin), why)
         if not self._status.is_main:
             return
-        if not changed:
+        if not changed and self._replay.mode is Mode.NONE and self._replay.is_recorded:
+            note_left_out(f"{problem}: the resumed run has replayed no step, and may lack what these have set up")
+        elif not changed:
             worker_log.warning(f"{problem}, with the same script and settings: data, files or the machine may differ")
         elif has_skipped:
             worker_log.warning(

@@ -8,7 +8,9 @@ from elaswave.base import omissions
 from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.checkpoints.refusals import LateRefusal
 from elaswave.script.loop.core import LoopCore
-from elaswave.script.replay.verification import Verification
+from elaswave.script.loop.kind import Driver
+from elaswave.script.loop.running.values import RunningValues
+from elaswave.script.replay.steps import ReplayedSteps
 
 LACKS_VARIABLES = "the checkpoint lacks the script's own variables, so a resume from it needs elasticity.may_lose"
 
@@ -28,13 +30,14 @@ class Checkpointing:
             unknown.
     """
 
-    def __init__(self, loop: LoopCore, verification: Verification) -> None:
+    def __init__(self, loop: LoopCore, replayed: ReplayedSteps, running: RunningValues) -> None:
         """Set up a training loop's checkpoint decisions, including the saves after its last step and after an error."""
         self._loop = loop
-        self._verification = verification
+        self._verification = replayed.verification
+        self._running = running
         self.is_owed = False
         self.values_at_end: Any = None
-        self.late_refusal = LateRefusal(loop)
+        self.late_refusal = LateRefusal(loop, replayed.unfinished, running)
         self.loaded_state: Mapping[str, Any] | None = None
         self.inherited_script_state: Mapping[str, Any] = {}
         self.older_batches_per_step = 0
@@ -89,6 +92,15 @@ class Checkpointing:
         may_be_saved = self._loop.member.checkpoints.saves_at_end or this_worker.is_unedited
         if may_be_saved and self.values_at_end is None:
             self.keep_values()
+
+    def keep_failed_step(self) -> None:
+        """Snapshot the variables when an error leaves the script's own loop, as it may end their function, too."""
+        loop = self._loop
+        if loop.status.kind.driver is not Driver.JOB_STEPS or loop.is_catching_up or not loop.engine.computes_alone:
+            return
+        if not loop.has_updated_in_step:
+            self._running.take_back()
+        self.keep_values()
 
     def _write_state(self, write: Callable[[], None]) -> None:
         """Gather the ranks' variables and the state, and call `write` on the workers that write checkpoints.

@@ -6,8 +6,8 @@ folder.
 A worker with an error waits up to 2 s to hear whether the job ends, and the others wait for it. If the main worker
 fails after a training loop, it saves in any case. What is saved depends on the job:
 
-- Unsharded: the state as the script has left it. The step counts if the optimizer has stepped, so a scheduler or a
-  counter may be one step off, and a message says so. If that checkpoint fails, `weights.pt` is saved in the run folder.
+- Unsharded: the state as the script has left it. The step counts if the optimizer has stepped; see `unfinished_step`
+  for the rest of its lines. If that checkpoint fails, `weights.pt` is saved in the run folder.
 - Sharded: within a step, the last snapshot. After an error, that needs all workers.
 - After a training with ZeRO-1 or 2, and with `job.keep(..., copies=)`, the optimizer's state is out of reach: only
   `weights.pt`.
@@ -35,6 +35,8 @@ from elaswave.launch.worker.exit_report import is_refusal, report_of
 from elaswave.launch.worker.status import FALLBACK_STEPS_MAX, this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.loop.core import LoopCore
+from elaswave.script.loop.running.values import RunningValues
+from elaswave.script.replay.unfinished_step import UnfinishedStep
 from elaswave.script.variables import losses
 from elaswave.state.checkpoint import kept_file
 from elaswave.state.placeholders import is_sharded
@@ -51,8 +53,10 @@ WEIGHTS_FILE = "weights.pt"
 class LateRefusal:
     """Saves the last step, or at least the weights, when a refusal or an error of the script ends the job."""
 
-    def __init__(self, loop: LoopCore) -> None:
+    def __init__(self, loop: LoopCore, unfinished: UnfinishedStep, running: RunningValues) -> None:
         self._loop = loop
+        self._unfinished = unfinished
+        self._running = running
         self._is_done = False
         self._remedy = CHANGE_REFUSED
 
@@ -233,9 +237,13 @@ class LateRefusal:
         if not (step.whole and loop.has_updated_in_step):
             if step.passes and not step.whole:
                 loop.buffers.end_batch(None)
+            self._running.take_back()
+            self._unfinished.store(step.number, has_updated=False)
             is_undone = loop.ranks.are_collected and not step.whole
             return "" if is_undone else f", with what the script has changed in step {step.number}"
         loop.move_to(step.number, next_batch=step._next_batch)
+        if self._unfinished.store(step.number, has_updated=True):
+            return ", without what the script would still have computed from the model in that step"
         return ", without what the script would still have changed in that step"
 
     def write_checkpoint(self) -> None:

@@ -1,13 +1,14 @@
 """How a training begins: which checkpoint it resumes from, and what the script gets of that."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
 from elaswave.base.log import worker_log
 from elaswave.communicator.group import Group
@@ -22,8 +23,9 @@ from elaswave.script.loop.checkpoints.saver import has_kept_models
 from elaswave.script.loop.kind import Driver
 from elaswave.script.variables.capture import value_files
 from elaswave.script.variables.capture.records import as_bytes, as_tensor, values_of
-from elaswave.script.variables.changes import format_paths, within
+from elaswave.script.variables.changes import within
 from elaswave.script.variables.losses import ALL, LACKED, refuse
+from elaswave.script.variables.structure import MODULES
 from elaswave.state.checkpoint import folders, kept_file, migrate
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
 from elaswave.state.rng_resharding import key_of
@@ -43,12 +45,13 @@ INHERITED = (
     "of_main",
     "written",
     "lost",
+    "unfinished",
 )
 """The entries of a checkpoint that describe the script; older checkpoints lack some. `next_step` is a file of its own,
 see `verification`."""
 RESUMES_TWICE = (
     "the script has opened {path}, which the run of this checkpoint has written. If it resumes from there and leaves "
-    "out epochs, this run counts them twice, and ends too early. Move that file away, or unset checkpoint.resume"
+    "out epochs, this run would count them twice, and end too early. Move that file away, or unset checkpoint.resume"
 )
 
 
@@ -179,7 +182,8 @@ def inherit_script_state(loop: CheckedLoop, checkpoint: Mapping[str, Any]) -> No
     knows_place = loop.status.first_index or loop.data.request.after or loop.data.request.first_epoch
     if checkpoint.get("loop") and loop.workers.is_first and not (loop.member.restart.request or knows_place):
         for path in islice(filter(write_sandbox.file_history.has_read, inherited["written"] or ()), 1):
-            worker_log.warning(RESUMES_TWICE.format(path=path))
+            raise ConfigError(RESUME_SETTING, str(loop.member.checkpoints.origin), RESUMES_TWICE.format(path=path))
+    loop.replayed.unfinished.expect(inherited["unfinished"])
     loop.replay.inherit(inherited)
     if loop.replay.has_inherited:
         loop.replayed.inspector.causes |= Counter(inherited["causes"] or {})
@@ -192,22 +196,34 @@ def _variables_within(encoded: torch.Tensor, paths: set[str]) -> torch.Tensor:
     return as_tensor(values.encode())
 
 
+def _changed_layers(loop: CheckedLoop, causes: Collection[str]) -> list[str]:
+    """Return those of the paths for which steps needed a replay that are layers or weights, which have got hooks.
+
+    No stored value brings these back. Whether the others are back is known when the values are restored.
+    """
+    if loop.member.config.elasticity.script_state.is_off:
+        return []
+    present = loop.script.small_values(0).by_path
+    layers = {path for path, value in present.items() if issubclass(type(value.thing), nn.Module | nn.Parameter)}
+    return [path for path in causes if path == MODULES or path in layers or "_hooks" in path]
+
+
 def restore_script_state(loop: CheckedLoop) -> None:
     """Restore the script's variables in a resumed run, once the script has reached the checkpoint's loop.
 
-    This includes the variables of each rank. Warnings name what the checkpoint lacks.
+    This includes the variables of each rank. What the checkpoint lacks stops the job; see `losses`.
     """
     inherited = loop.checkpointing.inherited_script_state
     loop.checkpointing.inherited_script_state = {}
-    if inherited.get("causes") and loop.is_main and (loop.status.first_index or not loop.replay.has_inherited):
-        causes = format_paths(inherited["causes"])
-        worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
+    if inherited.get("causes") and (loop.status.first_index or not loop.replay.has_inherited):
+        loop.script.changes.lost.update(_changed_layers(loop, inherited["causes"]))
     if inherited.get("lacks_variables"):
         refuse(LACKED, [ALL], loop.script.may_lose)
     loop.script.changes.lost.update(inherited.get("lost") or ())
-    if values := inherited.get("values"):
+    if values := loop.replayed.unfinished.values_to_restore(inherited.get("values") or ()):
         with loop.engine.restoring_variables():
             loop.script.restore(values, tells=loop.is_main)
+    loop.replayed.unfinished.step_schedulers()
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
     if of_main := inherited.get("of_main"):
         loop.script.main_values.load(of_main)

@@ -100,6 +100,7 @@ def _whole_script_state(loop: Loop, *, at_safe_point: bool) -> dict[str, Any]:
         "skipped_paths": sorted(loop.script.changes.skipped_paths),
         "causes": dict(loop.replayed.inspector.causes),
         "lost": sorted(loop.script.changes.lost),
+        "unfinished": list(loop.replayed.unfinished.stored or ()),
         **variables,
         "of_main": for_checkpoint(loop.script.main_values.state()) if successor.setup.has_skipped else {},
         "written": write_sandbox.file_history.written_paths(),

@@ -4,9 +4,10 @@ import sys
 import time
 from argparse import Namespace as Arguments
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime
 from functools import cache
+from inspect import CO_GENERATOR
 from operator import is_not
 from types import FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -16,7 +17,7 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset, Sampler
 
-from elaswave.base.user_code import module_of
+from elaswave.base.user_code import is_of_product, module_of
 from elaswave.script.loop.running.liveness import Body, Variable, body_at
 from elaswave.script.loop.running.tracing import copy_of, is_traceable
 from elaswave.script.variables import objects
@@ -214,6 +215,14 @@ class Site:
         functions = [function for seen in holders for function in _functions_of(seen.thing)]
         codes = [(self.frame.f_code, self.frame.f_globals), *((f.__code__, f.__globals__) for f in functions)]
         return any(value is clock for code in codes for _, value in named_by(*code) for clock in CLOCKS)
+
+
+def site_of(frames: Iterable[FrameType]) -> Site | None:
+    """Return the loop that is asking for an item, behind the job's frames and generators that pass items on."""
+    for frame in frames:
+        if not (frame.f_code.co_flags & CO_GENERATOR or is_of_product(frame.f_globals.get("__name__"))):
+            return Site(frame)
+    return None
 
 
 def _is_holder(thing: Any) -> bool:

@@ -1,5 +1,6 @@
 """Turns what one batch does to the script's variables into a record that any worker can apply."""
 
+import sys
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
@@ -132,6 +133,7 @@ class Recording:
         self._writes = list[Write]()
         self._replaced = set[Path]()
         self._traced = dict[Path, tuple[Place, Any]]()
+        self._compiled = set[Path]()  # known places without a tracer
         self.causes = list[Path]()
         self.holders = [*site.holders(knowledge.holders, knowledge.scratch, is_thorough=is_thorough)]
         for seen in self.holders if is_traced and knowledge.traced else ():
@@ -143,6 +145,9 @@ class Recording:
         for name, value in parts_of(seen.thing, seen.contents).items() if type(seen.thing) is not tuple else ():
             place = Place((*seen.path, name), seen.thing)
             if place.path in self._knowledge.traced and is_traceable(value) and place.read() is value:
+                if isinstance(seen.thing, nn.Module) and "torch._inductor" in sys.modules:
+                    self._compiled.add(place.path)  # the script may compile, and a compiled layer takes no tracer
+                    continue
                 if isinstance(value, ARRAYS):
                     self._start.keep_contents(place.path, value, partial(tracing.copy_of, value))
                 self._traced[place.path] = place, self._trace.read(place.path, value)
@@ -241,7 +246,7 @@ class Recording:
         if old is None or old is ABSENT or tracing.tracers_in(new) or _grows_from(old, new):
             return False
         if is_traceable(old) and place.path not in self._traced:
-            return False
+            return place.path in self._compiled and not _is_small(new)
         if is_traceable(old) and self._trace.has_escaped and self._trace.has_used(self._traced[place.path][1]):
             return False
         if type(place.holder) is Namespace and isinstance(new, list | dict):  # the loop is known to read it

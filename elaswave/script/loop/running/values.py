@@ -4,24 +4,21 @@ Each worker records what its batches do to the script's variables. After the loo
 it, and apply the records of all batches in order. If a record doesn't hold for the true values, as the batch has taken
 another branch, or if no record can tell a change, each worker computes that batch itself, without its gradients.
 
-One worker alone records nothing. Nor do the scripts of frameworks, in which each rank has its own sums.
+One worker alone computes as plain PyTorch does. In the scripts of frameworks, each rank keeps its own sums.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from inspect import CO_GENERATOR
-from types import FrameType
 from typing import Any
 
 import torch
 
-from elaswave.base.user_code import is_of_product
 from elaswave.script.loop.checks.hints import Hints
 from elaswave.script.loop.core import LoopCore
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.running import tracing
-from elaswave.script.loop.running.places import Path, Place, Site, contents_of, readable
+from elaswave.script.loop.running.places import Path, Place, Site, contents_of, readable, site_of
 from elaswave.script.loop.running.recording import EXTEND, Knowledge, Record, Recording, StartValues, set_contents
 from elaswave.script.loop.running.tracing import MISSING, Trace, Unsendable, copy_of
 from elaswave.script.variables.changes import format_paths
@@ -53,6 +50,7 @@ class RunningValues:
         """Forget the pass, so that nothing of the script is kept alive."""
         self._site: Site | None = None
         self._start = StartValues()
+        self._alone: Recording | None = None  # of a whole pass, only to know what it has changed
         self._own = dict[int, Record | None]()  # by batch; None: every worker must compute it
         self._all = dict[int, Any]()
         self._first_of_two: tuple[int, Record | None] | None = None
@@ -64,7 +62,7 @@ class RunningValues:
     def begin(self, *, is_of_step: bool) -> None:
         """Begin a pass, or an evaluation, whose first batch the script is asking for."""
         self.end()
-        if len(self._loop.workers.ids) == 1 or self._loop.assignment.pieces > 1 or (site := self._find_site()) is None:
+        if self._loop.assignment.pieces > 1 or (site := self._find_site()) is None:
             return
         self._site = site
         if (key := (site.frame.f_code.co_qualname, site.frame.f_lasti)) not in self._known:
@@ -74,15 +72,18 @@ class RunningValues:
         self._knowledge = self._known[key]
         self._knowledge.num_passes += 1
         self._num_thorough = THOROUGH_BATCHES * (not is_of_step or self._knowledge.num_passes.bit_count() == 1)
+        if len(self._loop.workers.ids) == 1:
+            self._alone = Recording(
+                site, self._knowledge, self._start, is_thorough=self._num_thorough > 0, is_traced=False
+            )
+            self._site = None
 
     def _find_site(self) -> Site | None:
         """Return the script's own loop that is asking for a batch; None under a framework."""
         loop = self._loop
         is_own = loop.status.kind.driver is Driver.JOB_STEPS and not (loop.ranks.size or loop.ranks.sharded.size)
-        if not is_own or loop.member.config.elasticity.script_state.is_off:
-            return None
-        frame = next(filter(_is_plain_function, loop.script.frames()), None)
-        return None if frame is None else Site(frame)
+        is_set = not loop.member.config.elasticity.script_state.is_off
+        return site_of(loop.script.frames()) if is_own and is_set else None
 
     # -- a batch -----------------------------------------------------------------------------------------------
 
@@ -100,7 +101,7 @@ class RunningValues:
         try:
             yield
         finally:
-            record = recording.finish(lambda thing: id(thing) in loop.script.kept_ids())
+            record = recording.finish(self._is_kept)
         if not is_own:
             return
         self._causes += recording.causes
@@ -221,19 +222,31 @@ class RunningValues:
 
     def take_back(self) -> None:
         """Undo what the batches of an unfinished pass have done to running values."""
+        self._finish_alone()
         self._start.restore()
+
+    def _finish_alone(self) -> None:
+        if self._alone is not None:
+            self._alone.finish(self._is_kept)
+            self._alone = None
+
+    def _is_kept(self, thing: Any) -> bool:
+        return id(thing) in self._loop.script.kept_ids()
 
     # -- for replays -------------------------------------------------------------------------------------------
 
     def results(self) -> list[str]:
-        """Return what the pass has left in running values, for the journal: one text, or none. This ends the pass."""
+        """Return what the pass has left in running values, for the journal: one text, or none."""
+        self._finish_alone()
         found = list[tuple[Path, int | None, Any]]()
         for path, (place, _) in self._start.places.items():
             found += [(path, None, place.read())] if place.read() is not ABSENT else []
         for path, (thing, before) in self._start.contents.items():
             start = (before if type(before) is int else len(before)) if isinstance(thing, list) else 0
             found.append((path, start, thing if isinstance(thing, ARRAYS) else thing[start:] if start else [*thing]))
-        self.end()
+        self._site = None
+        self._own = {}
+        self._all = {}
         terms = list[Any]()
         for path, start, value in found:
             with suppress(Unsendable):
@@ -253,11 +266,6 @@ class RunningValues:
                 with suppress(TypeError, ValueError, RuntimeError):  # an edited script may have something else there
                     set_contents(place.read(), [*place.read()[:start], *value] if start else value)
         self.end()
-
-
-def _is_plain_function(frame: FrameType) -> bool:
-    """Return whether a frame is neither the job's, nor that of a generator which passes batches on."""
-    return not (frame.f_code.co_flags & CO_GENERATOR or is_of_product(frame.f_globals.get("__name__")))
 
 
 def _may_fail(record: Any) -> bool:

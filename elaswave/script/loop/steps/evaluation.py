@@ -69,6 +69,7 @@ class Evaluation(SharedBatches):
             loop.replay.pause()
             yield from self._shared_out()
             running = loop.running.results()
+            loop.running.end()
             loop.replay.record(ReplayKind.EVALUATION, lambda: [*self._journal_results(), *running])
             loop.replay.resume()
 
@@ -79,7 +80,10 @@ class Evaluation(SharedBatches):
         """
         loop = self._loop
         replay = self._loop.replay
-        if replay.expect(ReplayKind.EVALUATION):
+        is_missed = replay.replays_exit and not replay.expect(ReplayKind.EVALUATION)  # an error has come before it
+        if is_missed:
+            replay.numbers.on_guess()
+        if is_missed or replay.expect(ReplayKind.EVALUATION):
             batch = self._first_batch()
             replay.shortcuts.begin()
             with restoring(loop.generators.keys):

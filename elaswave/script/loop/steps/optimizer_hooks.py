@@ -116,6 +116,9 @@ class OptimizerHooks:
         loop.replayed.show_gradients()
         if self._is_kept(optimizer):
             loop.status.last_stepped = loop.member.step + 1
+            if not loop.status.is_computing:
+                loop.running.end()
+            loop.replayed.unfinished.note_update()
             as_successor.wait_for_state(loop.replay)
             main_tasks.pass_point("optimizer.step")
 

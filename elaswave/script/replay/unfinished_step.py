@@ -1,0 +1,144 @@
+"""Sets the script's variables right in a run that resumes from the step in which an error has ended the earlier one.
+
+The checkpoint has the variables from the midst of that step, and the replay shows what its other lines do.
+
+- Before the optimizer's update, the step doesn't count and runs again, so counters keep the replay's values.
+- After it, the step counts, and the replay runs all its lines. A variable that they change, and that the checkpoint has
+  as it was at the update, keeps the replay's value, and a scheduler makes up its steps. What they derive from the model
+  is worthless in a replay, and counts as lost.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from elaswave.script.loop.core import LoopCore
+from elaswave.script.loop.kind import Driver
+from elaswave.script.loop.running.places import site_of
+from elaswave.script.variables.changes import Change, holders_of, within
+from elaswave.script.variables.objects import ARRAYS
+from elaswave.script.variables.values import UNKNOWN
+
+READ_MAX = 1 << 16  # bytes of an array
+FUNCTION = re.compile(r".*\(\)(#\d+)?\.")  # with which the path of a local variable begins
+
+
+class Interruption(NamedTuple):
+    """A checkpoint's entry about its unfinished step; `epochs` has each kept scheduler's count at the update."""
+
+    step: int
+    has_updated: bool
+    epochs: Sequence[int]
+
+
+class UnfinishedStep:
+    """Notes how far a step's code has come at the optimizer's update, and makes up for the rest after a resume.
+
+    Attributes:
+        stored: the `Interruption` for a checkpoint, or from one.
+    """
+
+    def __init__(self, loop: LoopCore) -> None:
+        self._loop = loop
+        self._epochs = list[int]()
+        self.expect(None)
+
+    def expect(self, stored: Sequence[Any] | None) -> None:
+        """Take the entry of the checkpoint that the run resumes from."""
+        self.stored = Interruption(*stored) if stored else None
+        self._at_update = dict[str, int]()  # digests of the variables in the replay
+        self._at_guess = dict[str, int]()  # the same when it has first computed with its untrained model
+        self._changed = dict[str, bool]()  # by the lines after the update, each with whether its value is true
+        self._temporaries = set[str]()
+        self._schedulers = dict[str, tuple[Any, int]]()  # each with the `last_epoch` that the step ends with
+
+    def store(self, step: int, *, has_updated: bool) -> bool:
+        """Note the open step for the checkpoint that an error calls for; return False if no replay can complete it."""
+        loop = self._loop
+        if loop.status.kind.driver is not Driver.JOB_STEPS or not loop.replay.is_recorded:
+            return False
+        self.stored = Interruption(step, has_updated, self._epochs)
+        if has_updated:
+            loop.replay.store_open_step()
+        return True
+
+    def _kept_schedulers(self) -> list[Any]:
+        return [*filter(_is_scheduler, self._loop.kept.objects)]
+
+    def _digests(self) -> dict[str, int]:
+        with self._loop.replay.unrecorded():
+            return {path: value.digest for path, value in self._loop.script.small_values(READ_MAX).by_path.items()}
+
+    def note_update(self) -> None:
+        """Note where the schedulers are after an update, and in the replay of the unfinished step all variables."""
+        loop = self._loop
+        self._epochs = [scheduler.last_epoch for scheduler in self._kept_schedulers()]
+        if self.stored and loop.replay.is_on and loop.member.step + 1 == self.stored.step:
+            self._at_update = self._digests()
+            loop.replay.numbers.on_guess = self._note_guess
+
+    def _note_guess(self) -> None:
+        self._at_guess = self._at_guess or self._digests()
+
+    def note_end(self) -> None:
+        """Find what the lines after the update have changed, if a replay is ending the unfinished step."""
+        loop = self._loop
+        if not (self._at_update and self.stored):
+            return
+        loop.replay.numbers.on_guess = lambda: None
+        for kept, true, replayed in zip(self._kept_schedulers(), self.stored.epochs, self._epochs, strict=False):
+            name = f"{type(kept).__name__}#{len(self._schedulers) + 1}"
+            self._schedulers[name] = kept, kept.last_epoch + true - replayed
+        for path, value in loop.script.small_values(READ_MAX).by_path.items():
+            if within([path], self._schedulers) or any(value.thing is known for known, _ in self._schedulers.values()):
+                continue
+            if _is_scheduler(value.thing):
+                self._schedulers[path] = value.thing, value.thing.last_epoch
+            elif value.digest not in (UNKNOWN, self._at_update.get(path)):
+                is_guessed = bool(self._at_guess) and value.digest != self._at_guess.get(path)
+                self._changed[path] = not (is_guessed or isinstance(value.thing, ARRAYS))
+        if site := site_of(loop.script.frames()):
+            self._temporaries = {variable.name for variable in site.body.stored - site.body.live}
+
+    def values_to_restore(self, values: Sequence[Any]) -> Sequence[Any]:
+        """Return a checkpoint's variables without those for which the replay has the true value; note the lost ones."""
+        if self.stored is None:
+            return values
+        changes = [*map(Change._make, values)]
+        replayed = self._made_up(changes) if self.stored.has_updated else self._counters(changes)
+        holders = {holder for path in replayed for holder in holders_of(path)}  # their other parts are stored apart
+        return [change for change in values if change[0] not in holders]
+
+    def _counters(self, changes: Sequence[Change]) -> list[str]:
+        """Return the paths of the integers that the replay has counted up to the last whole step."""
+        loop = self._loop
+        if not loop.replay.has_inherited or loop.status.first_index:
+            return []
+        counted = loop.script.changes.skipped_paths if loop.replay.num_skipped else self._digests()
+        return [change.path for change in changes if type(change.value) is int and change.path in counted]
+
+    def _made_up(self, changes: Sequence[Change]) -> list[str]:
+        """Return the paths that only the replay has changed after the update; note those that it can't get right."""
+        stored = self._at_update | {change.path: change.digest for change in changes}
+        missed = [path for path in self._changed if stored.get(path) == self._at_update.get(path)]
+        lost = (path for path in missed if not self._changed[path])
+        self._loop.script.changes.lost.update(
+            path for path in lost if not within([FUNCTION.sub("", path)], self._temporaries)
+        )
+        return [*filter(self._changed.__getitem__, missed)]
+
+    def step_schedulers(self) -> None:
+        """Let each scheduler make the steps that the error has kept from it, once it has the checkpoint's state."""
+        for path, (scheduler, last_epoch) in self._schedulers.items():
+            if not isinstance(scheduler, ReduceLROnPlateau):
+                for _ in range(last_epoch - scheduler.last_epoch):
+                    scheduler.step()
+            elif scheduler.last_epoch < last_epoch:
+                self._loop.script.changes.lost.add(path)  # its step needs a result
+        self.expect(None)
+
+
+def _is_scheduler(thing: Any) -> bool:
+    return issubclass(type(thing), LRScheduler) and "last_epoch" in vars(thing)
