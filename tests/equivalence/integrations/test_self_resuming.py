@@ -16,7 +16,7 @@ SCRIPT = str(ROOT / "tests/support/scripts/self_resuming_script.py")
 slow = pytest.mark.slow
 
 
-def train(folder: Path, kind: str, *words: str, epochs: int = 4, faults: str = "", spares: int = 0, **options) -> str:
+def train(folder: Path, kind: str, *words: str, epochs: int = 4, faults: str = "", spares: int = 0, status: int = 0, **options) -> str:
     """Returns what the job has printed."""
     (folder / "out").mkdir(parents=True, exist_ok=True)
     variables = {"ACCELERATE_USE_CPU": "1", "ELASWAVE_SPARES": str(spares)}
@@ -26,8 +26,8 @@ def train(folder: Path, kind: str, *words: str, epochs: int = 4, faults: str = "
     with closing(TrainJob(folder / "job", variables)) as job:
         options["launcher"] = TORCHRUN_FRAMEWORKS
         agent = job.torchrun(2, command=[SCRIPT, kind, str(folder / "out"), str(epochs), *words], **options)
-        assert job.ended(agent, 300) == 0, job.story()
-        assert not (job.folder / "runs/latest" / history.FOLDER).exists()
+        assert job.ended(agent, 300) == status, job.story()
+        assert status or not (job.folder / "runs/latest" / history.FOLDER).exists()
         printed = job.output(agent)
     assert printed.count("died: SIGKILL") == faults.count("[[fault]]") + str(words).count("dies"), printed
     assert "is not replaced any more" not in printed, printed
@@ -102,9 +102,9 @@ def test_so_they_do_in_the_trainer(healthy, tmp_path):
 
 
 @slow
-def test_a_line_warns_a_new_job_that_resumes_from_both_checkpoints(tmp_path):
+def test_a_new_job_that_resumes_from_both_checkpoints_is_refused(tmp_path):
     variables = {f"ELASWAVE_CHECKPOINT_{name}": value for name, value in (("EVERY_STEPS", "4"), ("RESUME", "auto"))}
     variables["ELASWAVE_CHECKPOINT_FOLDER"] = str(tmp_path / "saved")
     train(tmp_path, "accelerate", epochs=2, environment=variables)
-    printed = train(tmp_path, "accelerate", epochs=5, environment=variables)
+    printed = train(tmp_path, "accelerate", epochs=5, status=1, environment=variables)
     assert f"the script has opened {tmp_path}/out/last.pt, which the run of this checkpoint has written" in printed

@@ -10,7 +10,7 @@ from support.torchrun_job import ROOT, TrainJob, run_to_end
 
 SCRIPT = str(ROOT / "tests/support/scripts/ordinary_script.py")
 FORMS = section(ROOT / "docs/loop.md", "Recipes")
-RESULT = re.compile(r"bits \w+ of \d+ samples")
+RESULT = re.compile(r"bits \w+ of \d+ samples, loss \S+")
 
 
 @pytest.mark.slow
@@ -19,7 +19,6 @@ def test_ordinary_features_have_the_bits_of_one_process_through_losses(tmp_path:
     assert "of 192 samples" in alone.stdout, alone.stdout + alone.stderr
     shown = run_to_end(tmp_path, 3, [SCRIPT], {}, faults=[([0], "forward", 4), ([2], "reduce", 7)])
     assert set(RESULT.findall(shown)) == set(RESULT.findall(alone.stdout)), shown
-    assert "the loop over a step's batches changes running_loss, and each" in shown
 
 
 @pytest.mark.slow

@@ -89,4 +89,4 @@ with ew.join(ew.load_config(None, ["--run.progress=false"])) as job, TemporaryDi
             job.save(best, model.state_dict())
     model.load_state_dict(torch.load(best))
     bits = hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())).hexdigest()
-    sys.stdout.write(f"bits {bits[:16]} of {int(model.counts.sum())} samples\n")
+    sys.stdout.write(f"bits {bits[:16]} of {int(model.counts.sum())} samples, loss {running_loss!r}\n")
