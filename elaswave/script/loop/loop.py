@@ -263,11 +263,14 @@ class Loop(CheckedLoop):
             if self.has_updated_in_step and step.number < self.data.epochs.last_step and not self.is_catching_up:
                 self.replay.note_exit()
                 self.checkpointing.keep_loop_end()
+            is_by_choice = is_left_by_choice(_frame_of_script(self.script.frames()))
+            if not is_by_choice and self.checkpointing.values_at_end is None:
+                self.checkpointing.keep_failed_step()
             ends_job = not self.member.is_in_with_block
             is_left_before_batches = (
                 self.engine.has_pending_step and not step.passes
             )  # what follows may change the weights
-            if (ends_job or is_left_before_batches) and is_left_by_choice(_frame_of_script(self.script.frames())):
+            if (ends_job or is_left_before_batches) and is_by_choice:
                 with errors_end_worker(self.member):
                     if ends_job:
                         self.end(is_early=True)
