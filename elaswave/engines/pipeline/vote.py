@@ -292,7 +292,7 @@ def encode_expert_loads(stage: Stage) -> np.ndarray:
     return loads
 
 
-def adjusted_shard(stage: Stage, shards: LocalShards, vote: Vote, writes: Writes | None) -> torch.Tensor | None:
+def adjusted_shard(stage: Stage, shards: LocalShards, vote: Vote, writes: Writes | None = None) -> torch.Tensor | None:
     """Return a copy of this member's master weights with the script's writes, renormalised rows and new biases.
 
     Returns None if the step needs none of these.

@@ -442,12 +442,16 @@ class ScriptBody(ScriptEnd):
         has_met = self._progress.met == step
         is_settled = self._is_settled
         points = [(step, Place.END)] if is_settled else [(step - 1, Place.END), (step, Place.UPDATE)]
-        with omissions.tolerated(NOT_STORED):
+        with omissions.tolerated(NOT_STORED), self._weights.paused(changes_weights=False):
             snapshots = self._variables.stored([(step, int(place)) for step, place in points])
             of_main = self._earlier_of_main
             if is_settled or not has_met:
                 of_main = _main_values_for(self._variables.of_main.state(), self._progress)
-            state = {"snapshots": snapshots, "loss": self._member.loss, "of_main": for_checkpoint(of_main)}
+            state: dict[str, Any] = {
+                "snapshots": snapshots,
+                "loss": self._member.loss,
+                "of_main": for_checkpoint(of_main),
+            }
             state["loss_gradients"] = self._engine.stage.loss.state()
             return {VARIABLES_FILE: saved_values.saver(state)}
         return {VARIABLES_FILE: saved_values.saver(None)}

@@ -22,17 +22,21 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.device import CPU
 from elaswave.base.patches import Patch
 from elaswave.engines.pipeline.engine import PipelineEngine
-from elaswave.engines.pipeline.execution.script_parameters import SAVED, absent_like
+from elaswave.engines.pipeline.execution.script_parameters import SAVED
 from elaswave.engines.pipeline_script.freezing import CONSTANT, Freezing
 from elaswave.engines.pipeline_script.writes import Entries, PendingWrites, digest_in_state
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.digests import digest_of_all
 from elaswave.state.zero.schema import MASTER
 
-STORAGE_USERS = Patch(
-    name="storage-users",
-    reads=("torch._C:_storage_Use_Count", "torch:UntypedStorage._cdata"),
-    reason="Only a storage's count of users tells whether a pipeline's script keeps a tensor that shares a weight.",
+STORAGE_INTERNALS = Patch(
+    name="storage-internals",
+    reads=(
+        "torch._C:{_storage_Use_Count, _set_storage_data_ptr_access_error_msg, "
+        "_clear_storage_data_ptr_access_error_msg}",
+        "torch:UntypedStorage._cdata",
+    ),
+    reason="A pipeline finds tensors that share a weight's memory, and keeps a script from reading an absent weight.",
     tested="torch",
     switch="None.",
 )
@@ -52,6 +56,10 @@ WITHOUT_VALUES = frozenset(
 )
 """Operations on a parameter that need no values. Any other one is right, too, but fetches them."""
 
+UNNOTICED = (
+    "this worker lacks that weight of the pipeline, and torch.tensor(p), x.data = p and the like don't let it fetch "
+    "the values; give them p.detach()"
+)
 OTHER_KIND = "the script has given it another shape or dtype; evaluate a copy of the model, or use autocast"
 
 
@@ -110,10 +118,11 @@ class ScriptWeights:
 
     def __init__(self, engine: PipelineEngine, entries: Sequence[Entries]) -> None:
         """Find the parameters, when the loop begins; `entries` are those of each weight in the sharded state."""
-        STORAGE_USERS.check()
+        STORAGE_INTERNALS.check()
         self._engine = engine
         self._member = engine.member
         self._entries = entries
+        self._nan = engine.stage.script_parameters.nan
         self._weights = [Weight(entry.name, index, []) for index, (entry, *_) in enumerate(entries)]
         self._subclasses = dict[type[nn.Parameter], type[nn.Parameter]]()
         self._watched = dict[int, tuple[Weight, nn.Parameter, type[nn.Parameter]]]()  # by id, with the plain class
@@ -148,7 +157,7 @@ class ScriptWeights:
         self._of_handle = []
         for parameter, index in parameters:
             self._of_handle.append(parameter)
-            parameter.data = absent_like(parameter)
+            parameter.data = self._nan.expand(parameter.shape)
             self._watch(parameter, self._weights[index])
 
     def _find_earlier_sharing(self) -> None:
@@ -168,6 +177,8 @@ class ScriptWeights:
         if not self.is_running:
             for _, parameter, plain in self._watched.values():
                 parameter.__class__ = self._subclasses[plain]
+            # torch's constructors read a tensor without asking its class
+            torch._C._set_storage_data_ptr_access_error_msg(self._nan.untyped_storage()._cdata, UNNOTICED)
             self.is_running = True
 
     def resume(self) -> None:
@@ -182,6 +193,7 @@ class ScriptWeights:
         if not self.is_running:
             return
         self.is_running = False
+        torch._C._clear_storage_data_ptr_access_error_msg(self._nan.untyped_storage()._cdata)
         for _, parameter, plain in self._watched.values():
             parameter.__class__ = plain
         self._fetched = {}
@@ -191,7 +203,7 @@ class ScriptWeights:
                 self._end_uses()
 
     @contextmanager
-    def paused(self) -> Generator[None]:
+    def paused(self, *, changes_weights: bool = True) -> Generator[None]:
         """Let the job's code run in this context."""
         was_running = self.is_running
         self.pause()
@@ -200,7 +212,7 @@ class ScriptWeights:
         finally:
             if was_running:
                 self.arm()
-        if was_running:
+        if was_running and changes_weights:
             self.resume()
 
     # -- reading ------------------------------------------------------------------------------------------------

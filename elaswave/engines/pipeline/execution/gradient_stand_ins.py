@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Self
 
 import torch
-from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._pytree import tree_map_only
 from torch.utils.hooks import RemovableHandle
@@ -56,12 +55,12 @@ class GradientStandIns:
 
     def __init__(self) -> None:
         self._by_kind: dict[tuple[object, ...], StandIn] = {}  # reused in every step
-        self._shown: dict[nn.Parameter, StandIn] = {}
+        self._shown: dict[torch.Tensor, StandIn] = {}
         self._hook: RemovableHandle | None = None
         self.are_shown = False
         self.given_optimizers: Sequence[torch.optim.Optimizer] = ()  # to `job.shard`
 
-    def show(self, parameters: Iterable[nn.Parameter]) -> None:
+    def show(self, parameters: Iterable[torch.Tensor]) -> None:
         """Give these parameters stand-ins, too, unless they are frozen."""
         self.are_shown = True
         for parameter in parameters:

@@ -26,23 +26,23 @@ ELSEWHERE = (
     "datasets, or after the loop"
 )
 TOO_LATE = "the job was done before this worker could take part; the other workers have the trained weights"
-_NAN = torch.tensor(torch.nan, dtype=torch.float32, device="cpu")
 
 SAVED = WeakIdKeyDictionary()
 """For each parameter that a job trains: None while it has the job's memory. While it has its own, weak references to
 the tensors that `state_dict()` has returned for it."""
 
 
-def absent_like(parameter: nn.Parameter) -> torch.Tensor:
-    return _NAN.expand(parameter.shape)
-
-
 class ScriptParameters:
-    """Keeps the parameters of the script's own modules equal to the weights that this worker trains."""
+    """Keeps the parameters of the script's own modules equal to the weights that this worker trains.
+
+    Attributes:
+        nan: the one element that all absent weights show.
+    """
 
     def __init__(self, script_modules: ScriptModules, table: ParameterTable) -> None:
         """Index the parameters of the modules that the script has passed as layers."""
         self._script_modules = script_modules
+        self.nan = torch.tensor(torch.nan, dtype=torch.float32, device="cpu")
         self._parameters = {
             id(parameter): (parameter, index)
             for number, listed in script_modules.listed.items()
@@ -89,7 +89,7 @@ class ScriptParameters:
         shared_ids = {id(of_script) for of_script, parameter in pairs if of_script is parameter}
         for parameter, _ in self._parameters.values():
             if id(parameter) not in shared_ids:
-                parameter.data = absent_like(parameter)
+                parameter.data = self.nan.expand(parameter.shape)
         for number, module in self._script_modules.modules.items():
             lacks_weights = any(id(parameter) not in shared_ids for parameter in module.parameters())
             self._mark_missing(number, absent=lacks_weights)
@@ -104,9 +104,6 @@ class ScriptParameters:
         """Pass hooks that the script has registered since on to the parameters of the computation."""
         for of_script, parameter in self._separate:
             share_hooks(of_script, parameter)
-
-    def note_versions(self) -> None:
-        """Do nothing."""
 
     def fill(self, values: Callable[[int], torch.Tensor]) -> None:
         """Give every parameter of the script the memory of the `values` for its index."""
@@ -144,7 +141,7 @@ def _refuse_if_absent(module: nn.Module, *_: object) -> None:
     """Raise an error with advice when a module is called or saved whose weights this worker lacks, and can't fetch."""
     if (why := vars(module).get(ABSENT)) == TOO_LATE:
         raise Dismissed(why)
-    if why is not None and any(parameter.data_ptr() == _NAN.data_ptr() for parameter in module.parameters()):
+    if why is not None and any(0 in parameter.stride() for parameter in module.parameters()):
         raise ConfigError("model", type(module).__name__, why)
 
 

@@ -35,7 +35,7 @@ class Script:
     def __init__(self) -> None:
         torch.manual_seed(0)
         self.net: Any = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
-        self.optimizer = torch.optim.SGD(self.net.parameters(), lr=0.3, momentum=0.5, weight_decay=0.1)
+        self.optimizer: Any = torch.optim.SGD(self.net.parameters(), lr=0.3, momentum=0.5, weight_decay=0.1)
         self.seen = list[torch.Tensor]()
         self.prepare()
 
@@ -66,7 +66,8 @@ class Script:
                     if attempt.step == -fails_in:
                         fail_once()
                     optimizer.step()
-                    self.after_update(attempt.step)
+                    if job.is_main:
+                        self.after_update(attempt.step)
                     if attempt.step == fails_in:
                         fail_once()
         return [*self.net.parameters(), *self.seen]
@@ -79,7 +80,7 @@ def fail_once() -> None:
 
 class Averages(Script):
     def prepare(self) -> None:
-        self.average = AveragedModel(self.net)
+        self.average: Any = AveragedModel(self.net)
         self.moving = [parameter.detach().clone() for parameter in self.net.parameters()]
 
     def before_passes(self, step: int) -> None:
@@ -132,7 +133,7 @@ class KeepsTensors(Script):
         self.kept += [self.net[2].weight.detach()] * (step == 2)
         for kept in self.kept:
             kept.mul_(0.9)
-        self.seen.append(sum(kept.norm() for kept in self.kept))
+        self.seen.append(torch.stack([kept.norm() for kept in self.kept]).sum())
 
 
 class Freezes(Script):
@@ -260,6 +261,32 @@ def test_copies_are_plain_modules(copied: Callable[[Any], Any]) -> None:
             self.seen.append(other(X).detach())
 
     assert_same(Copies().in_pipeline("--training.precision=bf16"), Copies().in_torch(), 2e-2)
+
+
+def test_a_read_that_torch_does_not_announce_raises() -> None:
+    class Constructs(Script):
+        def after_update(self, step: int) -> None:
+            with pytest.raises(RuntimeError, match=r"give them p\.detach"):
+                torch.as_tensor(self.net[0].weight, dtype=torch.float64)
+            assert torch.as_tensor(self.net[0].weight.detach(), dtype=torch.float64).isfinite().all()
+
+    Constructs().in_pipeline("--training.precision=bf16")
+
+
+def test_an_error_saves_the_step_from_which_the_same_bits_follow(tmp_path: Path) -> None:
+    class Fails(Clamps):
+        def before_update(self, step: int) -> None:
+            self.net[2].weight.data.mul_(0.9)
+            if step == 3 and FAILURES.acquire(blocking=False):
+                raise KeyError(step)
+
+    wanted = Fails().in_pipeline("--training.precision=bf16")
+    saving = "--training.precision=bf16", "--checkpoint.every_steps=100", f"--checkpoint.folder={tmp_path}"
+    FAILURES.release()
+    with pytest.raises(KeyError):
+        Fails().in_pipeline(*saving)
+    (checkpoint,) = tmp_path.glob("**/step-*")
+    assert_same(Fails().in_pipeline(saving[0], f"--checkpoint.resume={checkpoint}"), wanted)
 
 
 def test_what_cannot_take_effect_is_refused() -> None:
