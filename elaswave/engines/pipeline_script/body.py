@@ -98,6 +98,7 @@ class ScriptEnd(LoopBody):
     def begin(self) -> None:
         model = self._engine.model_handle
         assert isinstance(model, ModelHandle)
+        model.stage.follow_script()
         self._requests = Requests(self._engine)
         self._weights = ScriptWeights(self._engine, self._requests.entries)
         model.set_watch(self._weights)
@@ -185,7 +186,7 @@ class ScriptBody(ScriptEnd):
 
     def make_attempt(self) -> Attempt:
         self._variables.of_main.begin_step()
-        self._variables.set_counts()
+        self._variables.begin_body()
         self.is_repeating = self.is_before_update = self.is_owed
         self._attempt = attempt = ScriptAttempt(self._engine, is_repeated=self.is_repeating)
         self._weights.resume()
