@@ -68,9 +68,12 @@ class Variables:
         assert isinstance(member.engine, PipelineEngine)
         self._member = member
         self._batches = member.engine.model_handle.batches
+        layers = member.engine.stage.layers
+        given = [*given, layers.whole.loss_sum, layers.modes]
         models = [thing for thing in given if isinstance(thing, nn.Module)]
         optimizers = [thing for thing in given if isinstance(thing, Optimizer)]
         parts = [part for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())]
+        parts += [each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"]]
         self._of_job = of_job = {*map(id, (*given, *parts))}
         self._weights = [part for part in parts if isinstance(part, nn.Parameter)]
         self._script_roots = script_roots = roots_of_script()
@@ -97,6 +100,7 @@ class Variables:
         self._lost = set[str]()
         self._losses = Losses(self._lost, member.config.elasticity.may_lose)
         self.of_main = MainValues(lambda: with_script_modules(script_roots), lambda: of_job, self._lost.update)
+        self.of_main.note_question(is_main=False)  # the baseline, by which it knows its own changes
         self._large_values = LargeValues(self.of_main)
         self._batches.ahead.around_loading = self._loading
 
@@ -116,10 +120,7 @@ class Variables:
             self._loop.counts = [*map(counters.position_of, self._counters)]
 
     def set_counts(self) -> None:
-        self.begin_body()
-
-    def begin_body(self) -> None:
-        """Note that the script's code runs from now on; let such an `enumerate` go on from that variable, which a recovery may have set."""
+        """Begin a body; such an `enumerate` goes on from that variable, which a recovery may have set."""
         for counter, position in zip(self._counters, self._loop.counts, strict=False):
             counters.move(counter, position, by_rest=False)
         self._tracker.scan_data(is_of_loading=True)
@@ -130,12 +131,17 @@ class Variables:
     def _loading(self) -> Generator[None]:
         """Let the job load samples, which is no change of the script's; first drop those that are outdated."""
         is_thorough = self._num_bodies <= 2  # caches show themselves early
+        stream = self._batches.ahead.stream
+        if stream is not None:
+            stream.place = self._batches.ids(self._member.step + 1, 0)[0]
         self._tracker.scan_data(is_of_loading=False, is_thorough=is_thorough)
         if self._tracker.has_other_data:
             self._tracker.has_other_data = False
             self._batches.forget()
         try:
             yield
+            if stream is not None:
+                stream.read_on(self._batches.course.ramp.batch_of(self._member.step + 1)[1])
         finally:
             self._tracker.scan_data(is_of_loading=True, is_thorough=is_thorough)
 
@@ -156,7 +162,7 @@ class Variables:
         self._settle_doubts(is_over=True)
 
     def _settle_doubts(self, *, is_over: bool) -> None:
-        """Note what the repeated code has changed, although it may have done so before; `is_over`: no more is repeated."""
+        """Note as lost what repeated code has changed, perhaps a second time; `is_over`: no more is repeated."""
         self._lost.update(readable(node.path) for node, before in self._doubts.items() if node.fingerprint() != before)
         if is_over:
             self._doubts = {}

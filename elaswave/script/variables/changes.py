@@ -20,7 +20,6 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json, gather_rows
 from elaswave.config import ScriptState
 from elaswave.launch.worker import successor
-from elaswave.launch.worker.status import this_worker
 from elaswave.reports.trackers import job_loggers
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
@@ -341,7 +340,7 @@ class Changes:
                 [*map(objects.readable, paths[:RECORDED_MAX])] for paths in (assigned_paths, unassigned_paths)
             )
             recorder.emit(Variables, restored=restored, different=different)
-        if sets_values and not this_worker.is_unedited:
+        if sets_values:
             self.lost.update(path for path in {*warned_of} - not_made if not _is_within_library(path, present))
         if warned_of:
             remedy = "if the training needs any of it, see docs/replacements.md#new-workers"

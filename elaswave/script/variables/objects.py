@@ -221,8 +221,7 @@ def attributes_of(thing: Any) -> dict[str, Any]:
     if kind is types.MethodType:
         return {"__self__": thing.__self__}
     attributes = dict(vars_of(thing) or ())
-    if METRICS_BY_ID in attributes:
-        del attributes[METRICS_BY_ID]
+    attributes.pop(METRICS_BY_ID, None)
     if names := _results_of(kind):
         return {name: value for name, value in attributes.items() if name in names}
     if issubclass(kind, types.ModuleType):

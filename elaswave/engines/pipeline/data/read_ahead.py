@@ -16,7 +16,7 @@ from typing import Any
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import warn_once, worker_log
 from elaswave.engines.pipeline.data.microbatch import SampleIds
-from elaswave.engines.pipeline.data.torch_dataset import CollatedDataset
+from elaswave.engines.pipeline.data.torch_dataset import CollatedDataset, StreamDataset
 
 type Read[T] = Callable[[Sequence[int]], T]
 
@@ -39,6 +39,7 @@ class ReadAhead:
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
         self.sources = dataset.sources if isinstance(dataset, CollatedDataset) else {"source": dataset}
+        self.stream = dataset if isinstance(dataset, StreamDataset) else None
         self.around_loading: Callable[[], AbstractContextManager[object]] = nullcontext
         self._is_on = getattr(dataset, "repeatable", False)
         self._reads: dict[tuple[Read[Any], Sequence[int], int | None], Future[Any]] = {}

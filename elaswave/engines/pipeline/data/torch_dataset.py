@@ -198,6 +198,8 @@ class StreamDataset(CollatedDataset):
     """
 
     in_order = True
+    place = 0  # the index of the open step's first sample
+    _is_changed = False
 
     def __init__(self, dataset: Any, train_batch_size: int, seed: int, collate: Collate | None) -> None:
         """Wrap an iterable data set for access by index, with a cache of recent samples, and read the first sample."""
@@ -222,6 +224,23 @@ class StreamDataset(CollatedDataset):
     def identity(self) -> str:
         return self._identity
 
+    def read_on(self, count: int) -> None:
+        """Read all `count` samples of the open step, before the script can change how they are read."""
+        if self._next_index > PROBES and self._next_index < self.place + count:  # else this worker needs no samples
+            self.sample(self.place + count - 1)
+
+    def follow_change(self) -> None:
+        """Drop the first samples if they were read too early. Earlier ones can't be read any more as they were."""
+        self._is_changed = self.place > 0
+        if self.place < self._next_index <= PROBES and self._stream is not self._dataset:
+            self._identity = ""
+        elif self._next_index < self.place:
+            self._error = self._refuse_change()
+
+    def _refuse_change(self) -> ConfigError:
+        why = "the script has changed this stream, so a new worker or a resumed run can't find its place in it"
+        return self.refuse(f"{why}; use a data set with __getitem__")
+
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
         """Read on until these samples are there, and pass them to `use`.
 
@@ -242,6 +261,8 @@ class StreamDataset(CollatedDataset):
 
     def _read_from_start(self, seed_sample: SeedSample) -> None:
         """Read the first samples, and check that they are the same as the first time."""
+        if self._is_changed and self._identity:
+            raise self._refuse_change()
         self._kept.clear()
         self._error = None
         self._stream = iter(self._dataset)

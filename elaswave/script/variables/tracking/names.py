@@ -14,18 +14,17 @@ import torch
 
 from elaswave.base.lazy_imports import module_named
 from elaswave.base.user_code import PRODUCT
-from elaswave.script.variables.objects import frames_above
+from elaswave.script.variables.objects import CONTAINERS, frames_above
 from elaswave.script.variables.values import short_digest
 
 RESTRICTED = frozenset({*sys.stdlib_module_names, "torch", "numpy", PRODUCT}) - {"__main__"}
 NAMEABLE = (
-    *(f"builtins.{name}." for name in "bool int float str list dict set tuple frozenset frozendict object".split()),
-    *(f"builtins.{name}." for name in "abs min max sum len".split()),
+    *(f"builtins.{part.__name__}." for part in (bool, int, float, str, object, *CONTAINERS, abs, min, max, sum, len)),
     *("collections.", "fractions.", "decimal.Decimal.", "pathlib.Pure", "math.", "functools.partial."),
     *("types.SimpleNamespace.", "argparse.Namespace."),
     *("torch.nn.", "torch.optim.", "torch.distributions.", "torch.amp.", "torch.utils.data.", "torch.utils.hooks."),
     *("torch.autograd.grad_mode.", "torch.utils._contextlib."),  # what `@torch.no_grad()` makes of a function
-    *(f"{PRODUCT}.run.event_fields.", f"{PRODUCT}.engines.pipeline.execution.unknown."),
+    f"{PRODUCT}.run.event_fields.",
 )
 OPERATORS = {"torch": torch, "torch.nn.functional": torch.nn.functional, "math": math}  # modules with functions in C
 
@@ -38,7 +37,7 @@ def _look_up(module: str, name: str) -> Any:
     found: Any = module_named(module)
     for part in name.split("."):
         found = vars(found).get(part) if issubclass(type(found), ModuleType | type) else None
-    return found.__func__ if type(found) in (staticmethod, classmethod) else found
+    return found.__func__ if type(found) is staticmethod or type(found) is classmethod else found
 
 
 def find(module: str, name: str) -> Any:

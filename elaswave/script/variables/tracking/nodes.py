@@ -182,9 +182,9 @@ class Holder(Node):
         length = container_length(self.thing)
         if before is not None and self.is_cache and max(length, before.length) > LONG:
             return before if length and not before.items else Entries([], length)
-        if before is not None and min(length, before.length) > LONG and not is_thorough:
-            if (grown := self._grown(before, length)) is not None:
-                return grown
+        is_quick = before is not None and min(length, before.length) > LONG and not is_thorough
+        if is_quick and before is not None and (grown := self._grown(before, length)) is not None:
+            return grown
         if (entries := objects.entries_of(self.thing)) is None:
             return None
         is_same = before is not None and before.length == len(entries) and not differ(before.copy(), entries)

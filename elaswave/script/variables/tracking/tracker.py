@@ -328,8 +328,8 @@ class Tracker:
             elif type(content.entries) is Uncopied:
                 lost.append(readable(node.path))
             else:
-                tables = (entries.copy() for entries in (present.entries, content.entries) if node.keys)
-                self.write_entries(node, content.entries, {*_but(node.keys, *tables, stays)} if node.keys else ())
+                keys = node.keys and {*_but(node.keys, present.entries.copy(), content.entries.copy() or {}, stays)}
+                self.write_entries(node, content.entries, keys)
         self.scan()
         return lost
 

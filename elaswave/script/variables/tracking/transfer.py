@@ -270,7 +270,7 @@ class Encoder:
 def _arguments_of(thing: Any, shell: type) -> Sequence[Any]:
     """Return what an object needs at its making, as that can't be set later."""
     if shell in (tuple, frozenset):
-        return objects.entries_of(thing)
+        return [*(objects.entries_of(thing) or ())]
     if shell is frozendict:
         return [*objects.items_of(thing)]
     if shell is partial:

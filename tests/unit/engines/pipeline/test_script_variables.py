@@ -14,7 +14,7 @@ import pytest
 import torch
 from support.lazy import Lazy
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import IterableDataset, TensorDataset
 
 import elaswave as ew
 from elaswave.engines.pipeline_script.body import VARIABLES_FILE
@@ -135,9 +135,35 @@ class Curriculum(TensorDataset):
         return self.length
 
 
-def train_on_changing_data(folder, change, *words, repeatable=True):
+class Stream(IterableDataset):
+    scale = 1.0
+
+    def __init__(self, *tensors):
+        self.tensors = tensors
+
+    def __iter__(self):
+        return ((self.scale * x, y) for x, y in zip(*self.tensors, strict=True))
+
+
+class InOrder(Stream):
+    in_order = True
+
+    def __len__(self):
+        return 16
+
+    def identity(self):
+        return ""
+
+    def sample(self, index):
+        return index
+
+    def batch(self, ids):
+        return self.scale * self.tensors[0][[index % 8 for index in ids]], self.tensors[1][[index % 8 for index in ids]]
+
+
+def train_on_changing_data(folder, change, *words, repeatable=True, kind=Curriculum):
     torch.manual_seed(0)
-    net, data = nn.Sequential(nn.Linear(2, 1)), Curriculum(torch.randn(8, 2), torch.randn(8, 1))
+    net, data = nn.Sequential(nn.Linear(2, 1)), kind(torch.randn(8, 2), torch.randn(8, 1))
     data.repeatable = repeatable
     settings = ["--training.steps=6", "--training.train_batch_size=2", "--run.progress=false", "--checkpoint.keep=9"]
     with ew.join(
@@ -161,6 +187,18 @@ def test_a_change_of_the_dataset_counts_from_the_next_step_on_and_in_a_resumed_r
     whole = train_on_changing_data(tmp_path, change)
     assert train_on_changing_data(tmp_path / "not ahead", change, repeatable=False) == whole
     assert train_on_changing_data(tmp_path / "branch", change, f"--checkpoint.resume={tmp_path}/step-00000003") == whole
+
+
+def test_a_change_of_a_stream_counts_from_the_next_step_on_and_stops_a_run_that_must_read_it_again(tmp_path):
+    def change(data, step):
+        data.scale += step in (1, 4)
+
+    whole = train_on_changing_data(tmp_path, change, kind=Stream)
+    assert whole == train_on_changing_data(tmp_path / "by index", change, kind=InOrder)
+    with pytest.raises(ConfigError, match="has changed this stream"):
+        train_on_changing_data(
+            tmp_path, change, f"--checkpoint.resume={tmp_path}/step-00000006", "--training.steps=7", kind=Stream
+        )
 
 
 def test_a_change_of_the_datasets_length_stops_the_job(tmp_path):

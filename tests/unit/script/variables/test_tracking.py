@@ -109,25 +109,62 @@ CHANGES = {
     "mode": ("net.eval(); net[1].p = 0.1", "net[1].training, net[1].p"),
     "buffer": ("net[2].running_mean.data += 1", "net[2].running_mean.tolist()"),
     "frozen": ("net[0].bias.requires_grad_(False)", "net[0].bias.requires_grad"),
-    "options": ("for held in optimizer.param_groups: held['lr'] /= 2", "held is optimizer.param_groups[0] and held['lr']"),
+    "options": (
+        "for held in optimizer.param_groups: held['lr'] /= 2",
+        "held is optimizer.param_groups[0] and held['lr']",
+    ),
     "transform": ("data.dataset.transform.strength += 1", "data.dataset.transform.strength"),
     "module": ("net.insert(1, nn.Dropout(0.25))", "str(net)"),
-    "hook": ("held = net[0].register_forward_hook(double)", "net[0](x).tolist(), held and held.hooks_dict_ref() is net[0]._forward_hooks"),
-    "gradient's hook": ("net[0].bias.register_hook(lambda g: 3 * g)", "torch.autograd.grad(net[0].bias.sum(), net[0].bias)[0].tolist()"),
+    "hook": (
+        "held = net[0].register_forward_hook(double)",
+        "net[0](x).tolist(), held and held.hooks_dict_ref() is net[0]._forward_hooks",
+    ),
+    "gradient's hook": (
+        "net[0].bias.register_hook(lambda g: 3 * g)",
+        "torch.autograd.grad(net[0].bias.sum(), net[0].bias)[0].tolist()",
+    ),
     "records": ("history.extend([Record(1, 0.5), Pair(Mode(3), {Record(2, 1.0)})])", "repr(history)"),
-    "numbers": ("held = fractions.Fraction(1, 3), decimal.Decimal('0.1'), pathlib.PurePath('a'), np.int8(1)", "repr(held)"),
-    "containers": ("held = collections.defaultdict(Options, a=collections.deque([1], 4))", "held and (held['a'].maxlen, type(held['b']).__name__)"),
+    "numbers": (
+        "held = fractions.Fraction(1, 3), decimal.Decimal('0.1'), pathlib.PurePath('a'), np.int8(1)",
+        "repr(held)",
+    ),
+    "containers": (
+        "held = collections.defaultdict(Options, a=collections.deque([1], 4))",
+        "held and (held['a'].maxlen, type(held['b']).__name__)",
+    ),
     "own table": ("held = Table(); held.rate = 1", "held and (held['rate'], vars(held) is held)"),
-    "shared": ("held = [[]] * 2 + [net[0].weight, history]; held.append(held)", "held and (held[0] is held[1], held[2] is net[0].weight, held[3] is history, held[4] is held)"),
-    "copy": ("held = copy.deepcopy(net).eval(); held[0].bias.data += 1", "held and (held(x).tolist(), held[0].bias.requires_grad)"),
-    "average": ("held = swa_utils.AveragedModel(net, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.5)); held.update_parameters(net)", "held and (held.update_parameters(net), held.n_averaged.item(), held.module[0].bias.tolist())"),
-    "scheduler": ("held = lr_scheduler.LambdaLR(optimizer, lambda n: 0.5**n); optimizer.step()", "held and (optimizer.step(), held.step(), optimizer.param_groups[0]['lr'])"),
-    "closures": ("held = scaled_by(3), functools.partial(max, 5), net[0].forward, torch.tanh", "held and (held[0](2), held[1](2), held[2](x).tolist(), held[3])"),
-    "generators": ("held = random.Random(1), np.random.default_rng(1), torch.Generator().manual_seed(1)", "held and (held[0].random(), held[1].random(), torch.rand(1, generator=held[2]).item())"),
+    "shared": (
+        "held = [[]] * 2 + [net[0].weight, history]; held.append(held)",
+        "held and (held[0] is held[1], held[2] is net[0].weight, held[3] is history, held[4] is held)",
+    ),
+    "copy": (
+        "held = copy.deepcopy(net).eval(); held[0].bias.data += 1",
+        "held and (held(x).tolist(), held[0].bias.requires_grad)",
+    ),
+    "average": (
+        "held = swa_utils.AveragedModel(net, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.5)); "
+        "held.update_parameters(net)",
+        "held and (held.update_parameters(net), held.n_averaged.item(), held.module[0].bias.tolist())",
+    ),
+    "scheduler": (
+        "held = lr_scheduler.LambdaLR(optimizer, lambda n: 0.5**n); optimizer.step()",
+        "held and (optimizer.step(), held.step(), optimizer.param_groups[0]['lr'])",
+    ),
+    "closures": (
+        "held = scaled_by(3), functools.partial(max, 5), net[0].forward, torch.tanh",
+        "held and (held[0](2), held[1](2), held[2](x).tolist(), held[3])",
+    ),
+    "generators": (
+        "held = random.Random(1), np.random.default_rng(1), torch.Generator().manual_seed(1)",
+        "held and (held[0].random(), held[1].random(), torch.rand(1, generator=held[2]).item())",
+    ),
     "order": ("order['a'] = order.pop('a'); queue.append(3)", "[*order], [*queue]"),
     "moved": ("done.append(todo.pop())", "[*todo], [*done]"),
-    "middle": ("table[7] += 1; data.indices[7] = 0; large.data[2000] += 1; counts[2000] += 1", "table[7], data.indices[7], large.sum().item(), counts.sum()"),
-}  # fmt: skip
+    "middle": (
+        "table[7] += 1; data.indices[7] = 0; large.data[2000] += 1; counts[2000] += 1",
+        "table[7], data.indices[7], large.sum().item(), counts.sum()",
+    ),
+}
 
 
 @pytest.mark.parametrize(("body", "shown"), CHANGES.values(), ids=CHANGES)
