@@ -232,6 +232,8 @@ class StreamDataset(CollatedDataset):
     def follow_change(self) -> None:
         """Drop the first samples if they were read too early. Earlier ones can't be read any more as they were."""
         self._is_changed = self.place > 0
+        if self._is_changed and self.repeatable:
+            raise self.refuse("the script has changed this stream, which is read ahead; remove `repeatable = True`")
         if self.place < self._next_index <= PROBES and self._stream is not self._dataset:
             self._identity = ""
         elif self._next_index < self.place:

@@ -193,11 +193,16 @@ def test_a_change_of_a_stream_counts_from_the_next_step_on_and_stops_a_run_that_
     def change(data, step):
         data.scale += step in (1, 4)
 
-    whole = train_on_changing_data(tmp_path, change, kind=Stream)
+    whole = train_on_changing_data(tmp_path, change, kind=Stream, repeatable=False)
     assert whole == train_on_changing_data(tmp_path / "by index", change, kind=InOrder)
     with pytest.raises(ConfigError, match="has changed this stream"):
         train_on_changing_data(
-            tmp_path, change, f"--checkpoint.resume={tmp_path}/step-00000006", "--training.steps=7", kind=Stream
+            tmp_path,
+            change,
+            f"--checkpoint.resume={tmp_path}/step-00000006",
+            "--training.steps=7",
+            kind=Stream,
+            repeatable=False,
         )
 
 
