@@ -119,7 +119,7 @@ class Variables:
         if self._counters:
             self._loop.counts = [*map(counters.position_of, self._counters)]
 
-    def set_counts(self) -> None:
+    def begin_body(self) -> None:
         """Begin a body; such an `enumerate` goes on from that variable, which a recovery may have set."""
         for counter, position in zip(self._counters, self._loop.counts, strict=False):
             counters.move(counter, position, by_rest=False)
