@@ -16,7 +16,9 @@ SCRIPT = str(ROOT / "tests/support/scripts/self_resuming_script.py")
 slow = pytest.mark.slow
 
 
-def train(folder: Path, kind: str, *words: str, epochs: int = 4, faults: str = "", spares: int = 0, status: int = 0, **options) -> str:
+def train(
+    folder: Path, kind: str, *words: str, epochs: int = 4, faults: str = "", spares: int = 0, status: int = 0, **options
+) -> str:
     """Returns what the job has printed."""
     (folder / "out").mkdir(parents=True, exist_ok=True)
     variables = {"ACCELERATE_USE_CPU": "1", "ELASWAVE_SPARES": str(spares)}

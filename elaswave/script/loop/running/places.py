@@ -152,6 +152,11 @@ class Site:
         self.body: Body = body_at(frame.f_code, frame.f_lasti)
         self.module: str = frame.f_globals.get("__name__", "")
 
+    def kinds(self) -> list[type]:
+        """Return the types of the live variables."""
+        scopes = self.frame.f_globals, self.frame.f_locals
+        return [type(scopes[is_local].get(name)) for name, is_local in self.body.live]
+
     def place_of(self, variable: Variable) -> Place:
         root = "" if variable.is_local else self.module
         return Place((root, variable.name), self._root(root))

@@ -66,6 +66,7 @@ class Knowledge:
         replaced: the places in which the last batch has left something large.
         uncopied: arrays that a batch has written to before there was a copy of them.
         is_opaque: a batch's record has depended on running values in a way that no tracer has seen.
+        idle_kinds: the types of the loop's live variables, if it sets none of them, and none has led to a holder.
     """
 
     traced: set[Path] = field(default_factory=set)
@@ -75,6 +76,7 @@ class Knowledge:
     uncopied: set[Path] = field(default_factory=set)
     is_opaque: bool = False
     num_passes: int = 0
+    idle_kinds: list[type] | None = None
 
     def learn(self, path: Path) -> None:
         self.traced.add(path)
@@ -136,6 +138,8 @@ class Recording:
         self._compiled = set[Path]()  # known places without a tracer
         self.causes = list[Path]()
         self.holders = [*site.holders(knowledge.holders, knowledge.scratch, is_thorough=is_thorough)]
+        is_idle = not knowledge.traced and all(len(seen.path) == 1 for seen in self.holders)
+        knowledge.idle_kinds = site.kinds() if is_idle and not (is_thorough or knowledge.holders) else None
         for seen in self.holders if is_traced and knowledge.traced else ():
             if type(seen) is Seen and (len(seen.path) == 1 or seen.path in knowledge.holders):
                 self._put_tracers(seen)
@@ -231,11 +235,13 @@ class Recording:
             if before.get(name, ABSENT) is not now.get(name, ABSENT)
             and (*seen.path, name) not in self._knowledge.scratch
         ]
-        is_cache = any(self._is_scratch(*change) for change in changes)
+        # Without a tracer, a number that counts looks like one that says what a cache holds.
+        may_count = any(place.path in self._compiled and _is_small(new) for place, _, new in changes)
+        is_cache = not may_count and any(self._is_scratch(*change) for change in changes)
         for place, old, new in changes:
             if plain(new) is not new:
                 place.write(plain(new))
-            if (is_cache and type(new) in PARTS_OF_CACHES) or self._is_scratch(place, old, new):
+            if is_cache and (type(new) in PARTS_OF_CACHES or self._is_scratch(place, old, new)):
                 self._give_up(place.path)
             else:
                 self._start.keep_place(place, old)

@@ -72,7 +72,9 @@ class RunningValues:
         self._knowledge = self._known[key]
         self._knowledge.num_passes += 1
         self._num_thorough = THOROUGH_BATCHES * (not is_of_step or self._knowledge.num_passes.bit_count() == 1)
-        if len(self._loop.workers.ids) == 1:
+        if not self._num_thorough and self._knowledge.idle_kinds == site.kinds():
+            self._site = None
+        elif len(self._loop.workers.ids) == 1:
             self._alone = Recording(
                 site, self._knowledge, self._start, is_thorough=self._num_thorough > 0, is_traced=False
             )
@@ -176,6 +178,7 @@ class RunningValues:
 
     def _apply(self, record: Any) -> bool:
         """Do to the variables what a batch has done, and return True; or leave them as they are."""
+        self._site = self._site or self._find_site()  # the loop may have nothing to watch on this worker
         if record is None or self._site is None:
             return self._site is None
         operations, writes = record

@@ -1,6 +1,7 @@
 """What a loop over batches accumulates has plain Python's bits after it, although each worker has seen only some."""
 
 import math
+import sys
 import time
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
@@ -155,7 +156,7 @@ def branches(batches):
     for value in batches:
         best = max(best, value)
         average = value if average is None else (average + value) / 2
-        count += 1
+        count = count + 1
         if count % 5 == 0:
             history.append(value)
     return best, average, history
@@ -168,7 +169,7 @@ def entries(batches):
         by_kind[int(value)].append(value)
         counts[int(value)] += 1
         slots[position] = value
-        position += 1
+        position = position + 1
     return totals, by_kind, counts, slots
 
 
@@ -193,8 +194,16 @@ def test_sums_and_lists_need_no_further_batch(script):
     assert shared(script)[1] == []
 
 
-def test_an_attribute_needs_only_the_batches_in_which_it_is_first_seen():
-    assert max(shared(objects)[1]) < 2 * WORKERS
+def test_an_attribute_needs_only_the_batches_in_which_it_is_first_seen(monkeypatch):
+    monkeypatch.delitem(sys.modules, "torch._inductor", raising=False)
+    found, repeated = shared(objects)
+    assert found == objects(BATCHES)
+    assert max(repeated) < 2 * WORKERS
+
+
+def test_a_layer_that_may_be_compiled_counts_right_without_tracers(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch._inductor", sys.modules.get("torch._inductor"))
+    assert shared(objects)[0] == objects(BATCHES)
 
 
 def test_a_loop_of_temporaries_reports_nothing():
