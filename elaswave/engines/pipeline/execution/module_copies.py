@@ -364,7 +364,7 @@ def module_problems(layer: nn.Module) -> Iterator[str]:
     for name, module in layer.named_modules():
         path = f".{name}" if name else ""
         if isinstance(module, _BatchNorm) and (module.training or not module.track_running_stats):
-            remedy = "use LayerNorm, keep it in eval() from job.pipeline on, or use a loop of your own (job.keep)"
+            remedy = "use LayerNorm, freeze it with eval() from job.pipeline on, or use a loop of your own (job.keep)"
             yield f"{path} ({type(module).__name__}) mixes samples and keeps statistics: {remedy}"
         hooks = module._forward_pre_hooks.values()
         if isinstance(module, _SpectralNorm) or any(isinstance(hook, SpectralNorm) for hook in hooks):
