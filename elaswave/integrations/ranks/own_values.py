@@ -103,10 +103,13 @@ class OwnValues:
         return self._watch.library_objects_compared_in_part()
 
     def missed_changes(self) -> list[str]:
-        """Compare everything, and return the captured values in which the limited scans have missed a change."""
+        """Compare everything, and return the captured values in which the limited scans have missed a change.
+
+        A tensor on a device doesn't count: it is read in case it has changed, and only a later scan can tell.
+        """
         self._scan()
         scan = self._watch.scan(self._roots(), is_limited=False)
-        changed = [path for path, change in scan.changes.items() if change is not None and not change.is_probe]
+        changed = [path for path, change in scan.changes.items() if change is not None and type(change.data) is bytes]
         self._outbox.take(scan)
         return within(changed, self.committed.paths)
 

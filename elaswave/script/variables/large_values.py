@@ -21,7 +21,7 @@ REVIEWS = frozenset(16**power for power in range(8))  # the numbers of the repor
 class OfRank(Protocol):
     """The large values of a framework's rank."""
 
-    def suspects(self) -> Iterable[str]: ...
+    def suspects(self) -> Sequence[str]: ...
 
     def is_carried(self, path: str) -> bool: ...
 
@@ -47,7 +47,9 @@ class LargeValues:
     def report(self, *, has_ranks: bool = False) -> list[list[str]]:
         """Return this worker's paths that are due for a comparison: the main worker's, and its rank's; or nothing."""
         of_rank = self.of_rank.suspects() if has_ranks and self.of_rank else ()
-        due = [*map(_due_among, (self._of_main.suspects(), of_rank), self._reports, strict=True)]
+        if not ((of_main := self._of_main.suspects()) or of_rank):
+            return []
+        due = [*map(_due_among, (of_main, of_rank), self._reports, strict=True)]
         return due if any(due) else []
 
     def review(self, reports: Sequence[Any], gather: Callable[[Any], list[Any]]) -> bool:
