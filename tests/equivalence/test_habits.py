@@ -40,11 +40,12 @@ def test_a_script_gives_the_results_of_torch_and_the_bits_of_one_process(job, sc
     if way == "resumed":
         settings = [f"--checkpoint.folder={job.folder / 'saved'}", "--checkpoint.every_steps=100"]
         settings += ["--checkpoint.resume=auto"]
-        (job.folder / "faults.toml").write_text(fault([0], "forward", 7, what="term"))
+        (job.folder / "faults.toml").write_text('[[fault]]\nwhat = "term"\nranks = [0]\nstep = 7\n')
         stop = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "STOP_AT": "7"}
         assert results_of(job, script, engine, *settings, **stop) == []
-        assert [path.name for path in job.folder.glob("saved/step-*")] == ["step-00000007"], job.story()
+        assert re.search("stopped after step [67] ", job.outputs(100_000)), job.story()
     (found,) = results_of(job, script, engine, *settings, **variables)
     assert job.outputs(100_000).count("died: SIGKILL") == 2 * (way == "killed")
+    assert ("resumes from" in job.outputs(100_000)) == (way == "resumed")
     assert_like_torch(found, script)
     assert found == alone(script, engine)

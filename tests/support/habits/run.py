@@ -110,14 +110,14 @@ class Loop(Torch):
     def backward(self, step, each_batch=lambda loss, output, y: None):
         if str(step.number) in os.environ.get("REPLACED_BY", "").split():
             await_members(self.job, 2)
+        if not self.job.member.engine.loop.is_catching_up:
+            await_stop(self.job, step.number)
         for x, y in step:
             output = self.net(x)
             loss = self.loss_fn(output, y)
             loss.backward()
             each_batch(loss, output, y)
             step.log(loss=loss)
-        if not self.job.member.engine.loop.is_catching_up:
-            await_stop(self.job, step.number)
 
     def step_loss(self, step):
         return float(step["loss"])
