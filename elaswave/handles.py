@@ -67,7 +67,7 @@ class PipelineCalls:
         """
         engine = pipeline_of(self)
         if self.member.has_finished:
-            why = "has ended with its loop over job.attempts(); start a further training with a command of its own"
+            why = "has ended with its loop over job.attempts(); for a further training, leave its `with` block and call ew.join again"
             raise ConfigError(call, "this job", why)
         if needs_model and engine.model is None:
             raise ConfigError(call, "no model", "call job.pipeline(model, dataset) first")
@@ -90,7 +90,7 @@ class PipelineCalls:
             dataset: a `torch.utils.data.Dataset` of pairs (input, target), map-style or iterable; see
                 docs/pipeline.md#data. For a model of transformers, samples may be dicts with `input_ids`.
             loss: a loss of torch, which sums or averages over the global batch by its reduction; or (output, targets)
-                -> sum of the losses, or (sum, count), of which the job trains the mean.
+                -> the losses' mean or sum, or (sum, count); the job trains the mean.
             collate: list of samples -> (inputs, targets), or a data collator of transformers.
 
         Raises:

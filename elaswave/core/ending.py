@@ -26,7 +26,6 @@ from elaswave.core.recovery import recover
 from elaswave.core.standstill import TOLD_TO_STOP, Standstill, Way, choose_way
 from elaswave.core.waiting import ReplacementWait, poll_views, show_progress, view_to_go_on
 from elaswave.core.wrong_results import LEFT_OUT_FILE
-from elaswave.core.wrong_results import note_left_out as note_left_out
 from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command

@@ -30,6 +30,10 @@ class LoopBody:
     def begin(self) -> None:
         """Note that the script begins its loop."""
 
+    def pass_training(self) -> None:
+        """Give the script what the other workers had when they left this loop, as they are in a later training."""
+        raise NotImplementedError
+
     def settle(self) -> bool:
         """Agree with the others on what comes next; false if members may have changed, so call it again. Collective."""
         return True

@@ -7,9 +7,10 @@ No survivor has run what the script sets up under `if job.is_main:`.
 from contextlib import suppress
 
 from elaswave.communicator.reports import gather_json
-from elaswave.core.ending import note_left_out, save_step
+from elaswave.core.ending import save_step
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
+from elaswave.core.wrong_results import note_left_out
 from elaswave.errors import LaunchError, PeerLost
 from elaswave.launch.worker import successor
 

@@ -76,6 +76,8 @@ def offer_steps[Attempt](member: Member, make_attempt: Callable[[], Attempt]) ->
         member.body.pass_training()
     except Dismissed as dismissed:
         ending.note_dismissal(member, dismissed)
+    finally:
+        member.body.end_loop()
     if member.has_left:
         sys.exit(ending.exit_status(member))  # the job continues or has ended without this worker
 

@@ -6,6 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 from types import TracebackType
 from typing import IO, Any, Self
@@ -23,8 +24,10 @@ from elaswave.core.shared_reads import read_once
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_progress, wait_alone
+from elaswave.core.wrong_results import note_left_out
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import Attempt, ModelHandle
+from elaswave.engines.pipeline_script import trainings
 from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_source, owes_main_work, why_restart
 from elaswave.engines.pipeline_script.requests import Requests
 from elaswave.engines.pipeline_script.variables import Place, Variables
@@ -95,13 +98,16 @@ class ScriptEnd(LoopBody):
         self._has_left_loop = False
         self._thread = os.getpid(), threading.get_ident()
 
+    @property
+    def _model(self) -> ModelHandle:
+        assert isinstance(self._engine.model_handle, ModelHandle)
+        return self._engine.model_handle
+
     def begin(self) -> None:
-        model = self._engine.model_handle
-        assert isinstance(model, ModelHandle)
-        model.stage.follow_script()
+        self._model.stage.follow_script()
         self._requests = Requests(self._engine)
         self._weights = ScriptWeights(self._engine, self._requests.entries)
-        model.set_watch(self._weights)
+        self._model.set_watch(self._weights)
 
     def make_attempt(self) -> Attempt:
         self._weights.resume()
@@ -168,6 +174,7 @@ class ScriptBody(ScriptEnd):
         self._logged = Logged()  # since the last meeting
         self._may_change_members = False
         self._has_ended = False  # the training
+        self._outcome: trainings.Outcome | None = None
         self._left_out = ""  # why some code of the main worker has not run
 
     def begin(self) -> None:
@@ -239,6 +246,7 @@ class ScriptBody(ScriptEnd):
         if self._progress.done == NEW:
             return None
         if self._has_ended:
+            self._outcome = self._outcome and replace(self._outcome, has_main_code=True)
             patience_s = self._member.config.elasticity.collective_timeout_s / 2
             self._await_main(0.0 if self._progress.has_passed_main else patience_s, is_done or (lambda: False))
         elif (attempt := self._attempt) is not None:
@@ -267,7 +275,7 @@ class ScriptBody(ScriptEnd):
         elif has_left and not attempt.is_cut:
             self._variables.take((step, Place.EXIT))
         if attempt.lacks_answer:
-            ending.note_left_out(STORED_ANSWER.format(step=step))
+            note_left_out(STORED_ANSWER.format(step=step))
 
     # -- between two bodies ------------------------------------------------------------------------------------
 
@@ -388,10 +396,7 @@ class ScriptBody(ScriptEnd):
             self._note(done=progress.done)
             is_past_loop = not (self._is_main and progress.met < member.step)
             self._note(left_in=progress.left_in * is_past_loop)
-            for root, name, step in attempts:  # the code after the loop may read the last attempt
-                attempt = Attempt(self._engine)
-                attempt.step = step
-                set_attribute(variables.roots[root], name, attempt)
+            self._set_attempts(attempts)
         elif self._progress.met < progress.met:
             variables.of_main.load(of_main)
         self._note(met=progress.met)
@@ -402,6 +407,13 @@ class ScriptBody(ScriptEnd):
             (root, *item) for root, holder in self._variables.roots.items() for item in attributes_of(holder).items()
         )
         return [(root, name, value.step) for root, name, value in held if issubclass(type(value), Attempt)]
+
+    def _set_attempts(self, attempts: Iterable[tuple[str, str, int]]) -> None:
+        """Set another worker's `_held_attempts`, as the code after the loop may read the last attempt."""
+        for root, name, step in attempts:
+            attempt = Attempt(self._engine)
+            attempt.step = step
+            set_attribute(self._variables.roots[root], name, attempt)
 
     def _prepare_next_body(self, *, must_repeat: bool) -> None:
         """Set the variables to those with which this worker's next body begins, unless it is past its loop."""
@@ -493,18 +505,29 @@ class ScriptBody(ScriptEnd):
         if isinstance(client, NodeClient) and self._member.is_in_with_block:
             self._is_job_open = True
             client.report_training_ended()
+            with omissions.tolerated(trainings.NOT_WRITTEN):
+                self._outcome = trainings.outcome_of(self._member, self._model, self._script_at_end())
         elif self._left_out:
-            ending.note_left_out(self._left_out)
+            note_left_out(self._left_out)
         self._tell_launcher(MainWork.REPEATABLE if self._is_job_open else MainWork.UNREPEATABLE)
         return not self._is_job_open
+
+    def _script_at_end(self) -> dict[str, Any]:
+        """Return what a worker that passes this training needs for the code after the loop."""
+        last_point = self._variables.points_up_to((self._member.step, Place.EXIT))[-1]
+        return {"snapshots": self._variables.stored([last_point]), "attempts": self._held_attempts()}
+
+    def pass_training(self) -> None:
+        script = trainings.pass_training(self._member, self._model)
+        self._variables.restore(script["snapshots"], tells=False)
+        self._set_attempts(script["attempts"])
 
     def _await_main(self, limit_s: float, is_done: Callable[[], bool]) -> None:
         """Wait until the main worker has ended the job, or its work `is_done`; if it fails, go on with the next one."""
         member = self._member
 
         def is_over() -> bool:
-            view = member.client.newest_view
-            return view.finished or view.member(main_id(member)) is None or is_done()
+            return member.client.newest_view.member(main_id(member)) is None or trainings.is_closed(member) or is_done()
 
         def pause() -> None:
             poll_views(member)
@@ -516,7 +539,7 @@ class ScriptBody(ScriptEnd):
             if not wait_alone(member, is_over, pause, limit_s):
                 self._note(has_passed_main=True)
                 return
-            if member.client.newest_view.finished or is_done():
+            if trainings.is_closed(member) or is_done():
                 return
             self._end_training_again()
 
@@ -542,8 +565,11 @@ class ScriptBody(ScriptEnd):
         client = self._member.client
         if client.is_leaving and not (has_failed or self._is_main):
             client.depart()  # the job stays open for the main worker
-        else:
+        elif client.is_leaving or has_failed or self._outcome is None:
             client.finish()
+        else:
+            trainings.close(self._member, main_id(self._member), self._outcome)
+            self._outcome = None
         if self._left_out and self._is_main:
             self._member.defer_error(LaunchError(self._left_out))
 

@@ -54,12 +54,11 @@ class Outcome:
 def outcome_of(member: Member, model: ModelHandle, script: Mapping[str, Any]) -> Outcome:
     """Return this worker's part of the outcome. It has its neighbour's weights, too, who may fail before it writes."""
     assert member.run_folder is not None
-    weights = [*model.named_parameters()]
     size = member.size
     shares = {member.index, (member.index + 1) % size}
     return Outcome(
         folder=member.run_folder / OUTCOME_FOLDER,
-        weights={share: {name: weight.detach().clone() for name, weight in weights[share::size]} for share in shares},
+        weights={share: model.copies_of_weights(slice(share, None, size)) for share in shares},
         write_script=saved_values.saver({**script, "workers": size, "step": member.step, "loss": member.loss}),
     )
 

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves, tree_map
 
-from elaswave.core.ending import note_left_out
+from elaswave.core.wrong_results import note_left_out
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel
 from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from elaswave.base.topology import View
-from elaswave.core.ending import note_left_out
 from elaswave.core.interim import InterimMembership
+from elaswave.core.wrong_results import note_left_out
 from elaswave.errors import DeadlineExceeded
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks

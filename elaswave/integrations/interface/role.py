@@ -9,8 +9,8 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
 from elaswave.base.log import Notices, log
-from elaswave.core.ending import note_left_out
 from elaswave.core.interim import interim_membership
+from elaswave.core.wrong_results import note_left_out
 from elaswave.integrations.ranks.ranks import supply_ranks
 from elaswave.job import Job
 from elaswave.launch import write_sandbox

@@ -21,8 +21,9 @@ from typing import Any, NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.communicator.reports import gather_json
-from elaswave.core.ending import exit_status, let_leave, note_left_out
+from elaswave.core.ending import exit_status, let_leave
 from elaswave.core.waiting import WaitStatus, poll_peers, wait_alone
+from elaswave.core.wrong_results import note_left_out
 from elaswave.errors import PeerLost
 from elaswave.integrations.ranks.catch_up import RankCatchUp
 from elaswave.integrations.ranks.collectives.batch_collectives import BatchCollectives

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.log import worker_log
-from elaswave.core.ending import note_left_out
 from elaswave.core.identity import digest_of, versions
 from elaswave.core.member import Member
+from elaswave.core.wrong_results import note_left_out
 from elaswave.errors import ConfigError
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus

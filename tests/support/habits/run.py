@@ -77,7 +77,9 @@ class Torch:
     def update(self, step):
         """Step the optimizer, and return the step's loss."""
         if self.clip_norm:
-            torch.nn.utils.clip_grad_norm_([p for g in self.optimizer.param_groups for p in g["params"]], self.clip_norm)
+            torch.nn.utils.clip_grad_norm_(
+                [p for g in self.optimizer.param_groups for p in g["params"]], self.clip_norm
+            )
         self.optimizer.step()
         return self.step_loss(step)
 

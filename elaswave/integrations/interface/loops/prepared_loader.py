@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from elaswave.core.ending import note_left_out
+from elaswave.core.wrong_results import note_left_out
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, launched

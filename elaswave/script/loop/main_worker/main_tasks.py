@@ -35,9 +35,9 @@ from elaswave.base.topology import View
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.mesh import POLL_MAX_S
 from elaswave.communicator.reports import read_row
-from elaswave.core.ending import note_left_out
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.replacements import make_room_if_chosen
+from elaswave.core.wrong_results import note_left_out
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.launch.worker import successor
