@@ -67,7 +67,7 @@ class PipelineCalls:
         """
         engine = pipeline_of(self)
         if self.member.has_finished:
-            why = "has ended with its loop over job.attempts(); for a further training, leave its `with` block and call ew.join again"
+            why = "has ended with its loop over job.attempts(); for a further training, call ew.join again"
             raise ConfigError(call, "this job", why)
         if needs_model and engine.model is None:
             raise ConfigError(call, "no model", "call job.pipeline(model, dataset) first")

@@ -77,3 +77,4 @@ def train(run):
                 "average": norms(average.state_dict()),
                 "counts": [index, *recent, trends["falls"], trends["rises"], *evaluations],
             }
+    return None

@@ -91,3 +91,4 @@ def train(run):
                 "last rate": state["param_groups"][0]["lr"],
                 **({"correct": correct} if run.has_batches else {}),
             }
+    return None

@@ -52,6 +52,7 @@ def train(run):
                 "best": [best, norms(best_model.parameters())],
                 "rates": [group["lr"] for group in optimizer.param_groups],
             }
+    return None
 
 
 class Weighted:

@@ -75,3 +75,4 @@ def train(run):
                     logs["norm"].append(math.sqrt(sum(weight.square().sum().item() for weight in net.parameters())))
         if run.is_main:
             return {"weights": norms(net.parameters()), "smooth": smooth, **logs}
+    return None

@@ -76,6 +76,7 @@ def train(run):
                         net[4].weight.copy_(torch.from_numpy(generator.normal(0, 0.3, (3, 8))))
         if run.is_main:
             return {"weights": norms(net.parameters()), "kept": [kept.numerator, kept.denominator, mask.sum().item()]}
+    return None
 
 
 class Pulled(nn.Module):

@@ -74,3 +74,4 @@ def train(run):
                 "teacher": norms(teacher.parameters()),
                 "scale": loss_fn.log_scale.item(),
             }
+    return None
