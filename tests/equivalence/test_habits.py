@@ -21,13 +21,9 @@ CASES = [
 alone = cache(results)
 
 
-def results_of(job, script, engine, *settings, **variables):
-    """Run a script on two workers, and return the results that it prints."""
+def start(job, script, engine, *settings, **variables):
     command = [RUN, script, engine, *["--parallelism.stages=2"] * (engine == "pipeline"), *settings]
-    agent = job.torchrun(2, command=command, environment={"ELASWAVE_SPARES": "0", **variables})
-    job.ended(agent)
-    assert agent.returncode == 0 or "STOP_AT" in variables, job.output(agent)
-    return [*map(json.loads, re.findall(r"^results (.*)", job.output(agent), re.MULTILINE))]
+    return job.torchrun(2, command=command, environment={"ELASWAVE_SPARES": "0", **variables})
 
 
 @pytest.mark.parametrize(("script", "engine", "way"), CASES)
@@ -40,12 +36,15 @@ def test_a_script_gives_the_results_of_torch_and_the_bits_of_one_process(job, sc
     if way == "resumed":
         settings = [f"--checkpoint.folder={job.folder / 'saved'}", "--checkpoint.every_steps=100"]
         settings += ["--checkpoint.resume=auto"]
-        (job.folder / "faults.toml").write_text('[[fault]]\nwhat = "term"\nranks = [0]\nstep = 7\n')
-        stop = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "STOP_AT": "7"}
-        assert results_of(job, script, engine, *settings, **stop) == []
-        assert re.search("stopped after step [67] ", job.outputs(100_000)), job.story()
-    (found,) = results_of(job, script, engine, *settings, **variables)
-    assert job.outputs(100_000).count("died: SIGKILL") == 2 * (way == "killed")
-    assert ("resumes from" in job.outputs(100_000)) == (way == "resumed")
+        stopped = start(job, script, engine, *settings, STOP_AT="7")
+        job.wait_output(stopped, "awaits the stop")
+        stopped.terminate()
+        job.ended(stopped)
+        assert "stopped after step 7 " in job.output(stopped), job.story()
+    agent = start(job, script, engine, *settings, **variables)
+    assert job.ended(agent) == 0, job.output(agent)
+    (found,) = map(json.loads, re.findall(r"^results (.*)", job.output(agent), re.MULTILINE))
+    assert job.output(agent).count("died: SIGKILL") == 2 * (way == "killed")
+    assert ("resumes from" in job.output(agent)) == (way == "resumed")
     assert_like_torch(found, script)
     assert found == alone(script, engine)

@@ -77,9 +77,7 @@ class Torch:
     def update(self, step):
         """Step the optimizer, and return the step's loss."""
         if self.clip_norm:
-            torch.nn.utils.clip_grad_norm_(
-                [p for g in self.optimizer.param_groups for p in g["params"]], self.clip_norm
-            )
+            torch.nn.utils.clip_grad_norm_(self.net.parameters(), self.clip_norm)
         self.optimizer.step()
         return self.step_loss(step)
 
@@ -165,6 +163,7 @@ def wait_until(is_true, job):
 
 def await_stop(job, number):
     if str(number) == os.environ.get("STOP_AT"):
+        os.write(1, b"awaits the stop\n")
         wait_until(lambda: job.member.client.is_leaving, job)
 
 
@@ -182,4 +181,4 @@ def results(script, engine, *settings):
 
 
 if __name__ == "__main__" and (found := results(*sys.argv[1:])) is not None:
-    print("results", json.dumps(found))
+    sys.stdout.write(f"results {json.dumps(found)}\n")
