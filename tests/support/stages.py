@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from elaswave.engines.pipeline.execution.following import ScriptFollower
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.messages import Parcel, allocate_for_header, encode_header, pack
 from elaswave.engines.pipeline.execution.stage import Stage
@@ -262,7 +263,7 @@ def first_stage(
     """A stage with all these layers for `Vectors`, at the start of a job."""
     stage = whole_stage(Layers(layers, seed=0, loss=loss), source=Vectors(), **options)
     stage.may_be_cut, stage.trial_step = may_be_cut, 1
-    stage.follow_script()
+    stage.follow_script(ScriptFollower)
     return stage
 
 

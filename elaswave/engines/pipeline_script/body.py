@@ -26,6 +26,7 @@ from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_progress, wait_alone
 from elaswave.core.wrong_results import note_left_out
 from elaswave.engines.pipeline.engine import PipelineEngine
+from elaswave.engines.pipeline.execution.following import ScriptFollower
 from elaswave.engines.pipeline.handles import Attempt, ModelHandle
 from elaswave.engines.pipeline_script import trainings
 from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_source, owes_main_work, why_restart
@@ -104,7 +105,7 @@ class ScriptEnd(LoopBody):
         return self._engine.model_handle
 
     def begin(self) -> None:
-        self._model.stage.follow_script()
+        self._model.stage.follow_script(ScriptFollower)
         self._requests = Requests(self._engine)
         self._weights = ScriptWeights(self._engine, self._requests.entries)
         self._model.set_watch(self._weights)

@@ -24,7 +24,7 @@ for phase, lr in enumerate([0.1, 0.02]):
         for attempt in job.attempts():
             with attempt:
                 if attempt.step == 2 and "DIE" in os.environ:
-                    wait_until(lambda: job.member.client.ready_spares, job)  # noqa: B023
+                    wait_until(lambda: job.member.client.ready_spares, job)
                 model.forward_backward(attempt.micro_batches)
                 optimizer.step()
                 losses.append(attempt.loss)

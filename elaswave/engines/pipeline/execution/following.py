@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -27,13 +27,11 @@ from elaswave.engines.pipeline.execution.code_variables import variables_of
 from elaswave.engines.pipeline.execution.contents import MISSING, Contents, Path, Slot, is_jobs_own, readable, table_of
 from elaswave.engines.pipeline.execution.copying import bound_to, is_shared
 from elaswave.engines.pipeline.execution.module_copies import digest_of_tensor, digest_of_text
+from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.execution.trial_pass import passed_aside
 from elaswave.engines.pipeline.execution.unknown import Unknown
 from elaswave.engines.pipeline.models.cutting import ModuleLayer
 from elaswave.errors import ConfigError
-
-if TYPE_CHECKING:
-    from elaswave.engines.pipeline.execution.stage import Stage
 
 Gather = Callable[[Any], list[Any]]  # a JSON value from every worker
 PARTS = ("_modules", "_parameters", "forward")

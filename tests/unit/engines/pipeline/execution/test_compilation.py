@@ -14,6 +14,7 @@ import elaswave as ew
 from elaswave.config import Model
 from elaswave.core.liveness import SHAPES_MAX
 from elaswave.engines.pipeline.execution import compilation
+from elaswave.engines.pipeline.execution.following import ScriptFollower
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.models.huggingface import CausalLM
@@ -184,7 +185,7 @@ def test_a_number_that_the_script_anneals_is_compiled_anew_however_often(monkeyp
     monkeypatch.setattr(compilation, "SHAPES_MAX", 1)
     layer = Calls(lambda linear, x: linear(x) * linear.scale)
     stage = of_vectors([layer])
-    stage.follow_script()
+    stage.follow_script(ScriptFollower)
     for step in range(1, 5):
         layer.linear.scale = 1 / step
         expected = squared_error(layer(Vectors.inputs), Vectors.targets).item()

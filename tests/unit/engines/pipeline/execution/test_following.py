@@ -17,6 +17,7 @@ from torch.nn.utils import parametrize, prune
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
+from elaswave.engines.pipeline.execution.following import ScriptFollower
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.errors import ConfigError
 
@@ -304,7 +305,7 @@ class TwoStages:
         self.stages = [empty_stage(Layers(net, seed=0, loss=loss_of(net)), source=Vectors()) for net in self.nets]
         self.way = [(0, 0, 2), (1, 2, len(self.nets[0]))]
         for member, start, stop in self.way:
-            self.stages[member].follow_script()
+            self.stages[member].follow_script(ScriptFollower)
             hold(self.stages[member], range(start, stop)).trial_step = 1
         self.rounds = 0
 
