@@ -169,7 +169,8 @@ OWN_WRITES = {
         base/files state/checkpoint/{folders,remote,uploads,saved_values} script/loop/main_worker/handover""",
     "tensors and tokens, or a library's model": """
         state/checkpoint/{export,tensors,verified_reads} state/mapped_tensors engines/pipeline/export
-        engines/pipeline/data/token_cache integrations/deepspeed/checkpoints integrations/sharding/pretrained""",
+        engines/pipeline/data/token_cache engines/pipeline_script/trainings integrations/deepspeed/checkpoints
+        integrations/sharding/pretrained""",
     "what the script or its framework asks to write, as it would be without the job": """
         state/checkpoint/kept_file script/loop/main_worker/files
         launch/restarts/{staged_files,worker/resume_watch,worker/saves}

@@ -3,6 +3,9 @@
 import time
 from typing import Protocol
 
+READERS = (time.time, time.time_ns, time.perf_counter, time.perf_counter_ns, time.monotonic, time.process_time)
+"""The functions by which a script reads the time."""
+
 
 class Clock(Protocol):
     """A source of time; decisions take its readings as arguments."""

@@ -4,7 +4,6 @@ import os
 import secrets
 import sys
 from collections.abc import Callable
-from functools import partial
 
 from elaswave.base import topology
 from elaswave.base.clock import Deadline
@@ -30,7 +29,7 @@ from elaswave.launch.worker.notices import leave_at_notice
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
-from elaswave.run.run_folder import current_run_folder, has_begun, is_past, name_of
+from elaswave.run.run_folder import current_run_folder, has_begun, name_of
 from elaswave.state.checkpoint.stored_settings import refuse_unread, with_stored_final_rate
 from elaswave.state.numerics import attention
 from elaswave.state.numerics.exemptions import exemptions
@@ -173,7 +172,7 @@ def take_rank(member: Member) -> None:
             versions=facts,
             deadline=deadline,
             resumes=member.restart.follows_lost_state,
-            is_outdated=partial(is_past, member.run_folder),
+            is_outdated=member.body.is_overtaken,
         )
     else:
         communicator.timeout_s = config.elasticity.collective_timeout_s

@@ -30,8 +30,12 @@ class LoopBody:
     def begin(self) -> None:
         """Note that the script begins its loop."""
 
+    def is_overtaken(self) -> bool:
+        """Return whether the other workers have finished this training, and have begun a later one."""
+        return False
+
     def pass_training(self) -> None:
-        """Give the script what the other workers had when they left this loop, as they are in a later training."""
+        """Give the script what the other workers had when they left this loop, if this one `is_overtaken`."""
         raise NotImplementedError
 
     def settle(self) -> bool:

@@ -32,7 +32,6 @@ from elaswave.core.member import Member
 from elaswave.core.recovery import START, rearrange, recover
 from elaswave.errors import ConfigError, Damaged, Dismissed, LaunchError, Overtaken, PeerLost
 from elaswave.run.events import StepPart
-from elaswave.run.run_folder import is_past
 
 NO_STEP = (
     "its block has ended without an update, so the step would repeat for ever. Call `step()` of the handle that "
@@ -85,7 +84,7 @@ def offer_steps[Attempt](member: Member, make_attempt: Callable[[], Attempt]) ->
 def _join(member: Member) -> None:
     """Get a rank, and enter the first view. That is a recovery, too: the worker gets its plan and its state there."""
     member.body.begin()
-    if is_past(member.run_folder):
+    if member.body.is_overtaken():
         raise Overtaken
     member.engine.prepare()
     take_rank(member)

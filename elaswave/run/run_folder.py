@@ -54,7 +54,6 @@ LOST_STATES_FOLDER = "lost_states"  # a file for each restart after a failure th
 NCCL_FAULTS_FOLDER = "nccl_faults"  # see `communicator/nccl_faults.py`
 REPLAY_ALL_FILE = "replay_all_steps"  # a replay that has skipped steps has gone wrong
 REPLAY_NONE_FILE = "replay_no_steps"  # so has that of all steps before the checkpoint
-OUTCOME_FOLDER = "outcome"  # of a pipeline whose script has begun a further training
 SUCCESSION_FOLDER = "succession"  # what the main worker and a survivor leave for its successor
 SPACE_BYTES = 64 * 2**20  # free space that a run's events, logs and reports may need
 
@@ -320,11 +319,6 @@ def has_begun(folder: Path | None) -> bool:
     Waits while the storage is down: after a wrong no, the caller would start over.
     """
     return folder is not None and patient_reads.wait_out(partial(patient_reads.exists, folder / BEGAN_FILE))
-
-
-def is_past(folder: Path | None) -> bool:
-    """Return whether the pipeline of this run folder has finished, and its script has begun a further training."""
-    return folder is not None and os.path.exists(folder / OUTCOME_FOLDER)
 
 
 def end_probation(folder: Path | None) -> None:

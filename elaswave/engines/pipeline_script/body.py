@@ -518,6 +518,9 @@ class ScriptBody(ScriptEnd):
         last_point = self._variables.points_up_to((self._member.step, Place.EXIT))[-1]
         return {"snapshots": self._variables.stored([last_point]), "attempts": self._held_attempts()}
 
+    def is_overtaken(self) -> bool:
+        return trainings.is_past(self._member)
+
     def pass_training(self) -> None:
         script = trainings.pass_training(self._member, self._model)
         self._variables.restore(script["snapshots"], tells=False)

@@ -26,10 +26,10 @@ from elaswave.errors import LaunchError
 from elaswave.launch import mailbox, write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.run.run_folder import OUTCOME_FOLDER
 from elaswave.state.checkpoint import saved_values
 
 CLOSED_FILE = "closed"  # in the run folder: the main worker has left the `with` block of its job
+OUTCOME_FOLDER = "outcome"  # there, once the script has begun a further training
 SCRIPT_FILE = "script.pt"
 POLL_S = 0.1
 NOT_WRITTEN = "a new worker will not get past the script's earlier training, whose outcome could not be written"
@@ -122,6 +122,11 @@ def begin_later_training(member: Member, membership: InterimMembership) -> None:
 def _write_with(write: Callable[[IO[bytes]], object], path: Path) -> None:
     with path.open("wb") as file:
         write(file)
+
+
+def is_past(member: Member) -> bool:
+    """Return whether the workers that have finished this training have begun a further one."""
+    return member.run_folder is not None and os.path.exists(member.run_folder / OUTCOME_FOLDER)
 
 
 def pass_training(member: Member, model: ModelHandle) -> dict[str, Any]:

@@ -49,7 +49,7 @@ class SimAgent:
     def fileno(self) -> None:
         """The node is heard in every wait, see `SimWorker`."""
 
-    def join(self, *, deadline: Deadline, **offer: Any) -> View:
+    def join(self, *, deadline: Deadline, is_outdated: object, **offer: Any) -> View:
         """As `Agent.join`."""
         self._worker.say(Join(**offer))
         if self._worker.spare:

@@ -1,7 +1,6 @@
 """The places in which a loop over batches may keep a running value: its variables, and what these lead to."""
 
 import sys
-import time
 from argparse import Namespace as Arguments
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
@@ -17,6 +16,7 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset, Sampler
 
+from elaswave.base.clock import READERS
 from elaswave.base.user_code import is_of_product, module_of
 from elaswave.script.loop.running.liveness import Body, Variable, body_at
 from elaswave.script.loop.running.tracing import copy_of, is_traceable
@@ -34,7 +34,7 @@ QUICK_COPY_MAX = 1 << 16  # bytes
 LONG = 1 << 12  # entries; of a longer list, only the length is watched
 HOLDERS_MAX = 2_000
 OF_TORCH = frozenset(vars(nn.Module())) - {"_modules"}  # a module's weights, buffers and hooks
-CLOCKS = (time.time, time.time_ns, time.perf_counter, time.perf_counter_ns, time.monotonic, time.process_time, datetime)
+CLOCKS = (*READERS, datetime)
 
 
 class Namespace(NamedTuple):
