@@ -19,7 +19,7 @@ from torch.nn import attention as attention_registry
 from elaswave.base import allocation
 from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline import restore, vote
-from elaswave.engines.pipeline.execution import boundary, loss, messages
+from elaswave.engines.pipeline.execution import boundary, messages
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.execution.mates import Mates
 from elaswave.engines.pipeline.execution.memory_meter import MemoryMeter
@@ -94,7 +94,6 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     replace(restore, "_inexact_placements", lambda *_: frozenset())  # all machines round alike
     replace(SlicedLayers, "compare_with_whole", lambda *_: None)  # a trial before the first step, of seconds
     replace(MemoryMeter, "begin", lambda *_, **__: None)  # a real job measures ever fewer steps
-    replace(loss, "MEAN_CHECKS_MAX", 0)  # a real job checks one micro-batch
     replace(attention, "_all_installed_for", lambda _: ["FA3"])
     replace(attention_registry, "activate_flash_attention_impl", partial(setattr, told, "attention"))
     _make_up_headers(setup, header, told)

@@ -30,11 +30,11 @@ from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
 SCRIPT_VARIABLES = Patch(
     name="script-variables",
-    reads=("sys:_getframe", "types:FrameType.f_locals", "ctypes:pythonapi"),
+    reads=("sys:_getframe", "types:FrameType.{f_locals, f_lasti}", "ctypes:pythonapi", "gc:get_referents"),
     reason=(
         "What the script holds outside of `job.keep` is compared, stored and sent to new workers, and put back after "
         "a batch that ran twice. This reads and sets the variables of running functions, frees their old values, "
-        "and compares the memory of long lists."
+        "and compares the memory of containers and arrays. A loop's instructions tell which variables it keeps."
     ),
     tested="python",
     switch="`elasticity.script_state=explicit`. With `off`, they are read but never set.",

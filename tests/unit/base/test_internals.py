@@ -31,7 +31,7 @@ CHECKED_FOR = {
     "launch/agent/": "torchrun",
     "launch/restarts/agent/": "torchrun",
     **dict.fromkeys(("script/data/streams", "script/data/sharded_stream"), "datasets"),
-    "engines/pipeline/": "pipeline",
+    **dict.fromkeys(("engines/pipeline/", "state/zero/imitation"), "pipeline"),
     **dict.fromkeys(("engines/pipeline/models/", "engines/pipeline/pretrained"), "models"),
     "engines/sharded/": "fsdp",
     **dict.fromkeys(("engines/deepspeed/", "integrations/deepspeed/"), "deepspeed"),
@@ -77,6 +77,9 @@ NOT_RELIED_ON = {
     "launch/worker/node_client.py": "_send _send_hello",
     "launch/write_sandbox/folder.py": "_list_writable",
     "script/data/whole_stream.py": "_iterator",
+    "script/loop/running/tracing.py": "_call _call_reflected _traced",
+    "script/variables/tracking/transfer.py": "_use _value_",  # the latter is a documented name of enums
+    "engines/pipeline/execution/unknown.py": "_absorb _name _answer",
     # keys, and parts of names
     "engines/pipeline/data/files.py": "_data_files",
     "integrations/interface/process_group.py": "_functional_collectives _compile",
@@ -88,6 +91,8 @@ NOT_RELIED_ON = {
     "integrations/trainer/steps.py": "_flos _tokens _items _training",
     "integrations/trl/metrics.py": "_terminated_length",
     "reports/sinks.py": "_s",
+    "engines/pipeline/execution/code_variables.py": "_GLOBAL",
+    "script/loop/checkpoints/resume.py": "_hooks",
     "reports/summary.py": "_s _t",
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",
     # treated specially where they occur, and not missed otherwise
@@ -96,6 +101,8 @@ NOT_RELIED_ON = {
         "_core _reconstruct _utils _rebuild_tensor_v2 _get_layout _load_from_bytes _state_dict_utils "
         "_rebuild_tensor_v3 _frombuffer _internal"
     ),
+    "script/variables/tracking/nodes.py": "_frozen_import",
+    "script/variables/tracking/names.py": "_contextlib",
     "script/data/own_iteration.py": "_get_iterator",
     "launch/worker/gpu_gate.py": "_get_device_properties",
     "launch/worker/import_hooks.py": "_io",

@@ -42,9 +42,12 @@ PARTS = {
     "launch/write_sandbox/descriptors.py": "write-sandbox",
     "launch/restarts/worker/safe_restarts.py": "atomic-save",
     "script/loop/main_worker/main_tasks.py": "main-worker-questions",
+    "script/loop/running/places.py": "script-variables",
     "script/variables/iterators.py": "script-loop",
     "script/variables/operands.py": "loop-inspection",
     "script/variables/structure.py": "loop-inspection",
+    "script/variables/tracking/nodes.py": "script-variables",
+    "script/variables/tracking/pages.py": "script-variables",
 }
 
 

@@ -139,7 +139,7 @@ def test_adapters_on_all_experts_and_their_routers():
     assert_trains_alike(net, make_samples(8), as_one_batch, collate=padded_on_the_left)
 
 
-def test_frozen_weights_are_not_in_the_state_and_absent_ones_are_refused():
+def test_frozen_weights_are_not_in_the_state_and_absent_ones_are_fetched():
     net = make_model("llama").bfloat16().requires_grad_(False)
     net.model.norm.requires_grad_(True)
     with ew.join(config_of("--training.precision=bf16")) as job:
@@ -150,9 +150,9 @@ def test_frozen_weights_are_not_in_the_state_and_absent_ones_are_refused():
             with attempt:
                 model.forward_backward(attempt.micro_batches)
                 optimizer.step()
-                for use in (net.state_dict, partial(net, ROWS)):
-                    with pytest.raises(ConfigError, match="collect"):
-                        use()
+                name = "model.norm.weight"
+                assert torch.equal(net.state_dict()[name], model.state_dict()[name])
+                assert net(ROWS).logits.isfinite().all()
     assert net(ROWS).logits.isfinite().all()
 
 
