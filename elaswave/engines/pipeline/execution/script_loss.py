@@ -21,6 +21,7 @@ from elaswave.engines.pipeline.execution.loss_tensors import LossTensors
 from elaswave.engines.pipeline.execution.loss_trials import RETURN_SUM, Kind, LossTrials
 from elaswave.engines.pipeline.execution.modules import tensors_in
 from elaswave.errors import ConfigError
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 from elaswave.state.zero.schema import eagerly
 
 
@@ -123,7 +124,8 @@ class ScriptLoss(Loss):
     def _try(self, output: Any, targets: Any, uses_autocast: bool) -> float:
         device = self._device if self._tensors.reached else CPU
         autocast = torch.autocast(device.type, self._dtype) if uses_autocast and self._needs_autocast else nullcontext()
-        with self._tensors.in_place(device, autocast, may_have_new=False):
+        # Each trial gets the same random numbers; the step's own pass refuses a loss that draws.
+        with self._tensors.in_place(device, autocast, may_have_new=False), restoring(GLOBAL_GENERATORS):
             result = self._loss_sum(output, targets)
         self._gives_count = isinstance(result, tuple)
         return float(result[0] if self._gives_count else result)

@@ -181,7 +181,6 @@ def test_a_pass_that_compiles_late_gets_the_longest_timeout(monkeypatch):
 
 
 def test_a_number_that_the_script_anneals_is_compiled_anew_however_often(monkeypatch):
-    monkeypatch.setattr(torch._dynamo.config, "accumulated_recompile_limit", 1)
     monkeypatch.setattr(compilation, "SHAPES_MAX", 1)
     layer = Calls(lambda linear, x: linear(x) * linear.scale)
     stage = of_vectors([layer])
@@ -189,4 +188,5 @@ def test_a_number_that_the_script_anneals_is_compiled_anew_however_often(monkeyp
     for step in range(1, 5):
         layer.linear.scale = 1 / step
         expected = squared_error(layer(Vectors.inputs), Vectors.targets).item()
-        assert loss_with_cuts(stage, step=step) == pytest.approx(expected)
+        with torch._dynamo.config.patch(accumulated_recompile_limit=1):
+            assert loss_with_cuts(stage, step=step) == pytest.approx(expected)
