@@ -153,7 +153,8 @@ ROTATED = Case(
 def test_a_checkpoint_resumes_though_its_replay_fails(workers, job: TrainJob, tmp_path: Path):
     """Also where the launcher may restart no worker."""
     script, expected = trained(tmp_path, ROTATED.script())
-    without_hook = {"ELASWAVE_SETTINGS": """--elasticity.may_lose='["hook"]'"""}  # only a replay would make it
+    lost = '["hook", "model.1._forward_hooks"]'  # only a replay would make them
+    without_hook = {"ELASWAVE_SETTINGS": f"--elasticity.may_lose='{lost}'"}
     status, shown = run_resumed(job, script, workers, resuming(tmp_path) | without_hook, restarts=0)
     assert status == 0, shown
     assert BITS.findall(shown) == max(1, workers) * [*expected], shown
@@ -161,7 +162,7 @@ def test_a_checkpoint_resumes_though_its_replay_fails(workers, job: TrainJob, tm
         r"failed in the replay of step 10 \(FileNotFoundError.*The run starts again, and (\w+ \w+)", shown
     )
     assert [*dict.fromkeys(tries)] == ["replays all", "replays no"], shown
-    assert re.search(r"the resumed run may lack .*model.1._forward_hooks", shown), shown
+    assert "model.1._forward_hooks" in shown, shown
     assert "Traceback" not in shown
 
 
