@@ -55,18 +55,18 @@ class Windows:
         step_block = stepper.step_block
 
         def in_second_block(act):
-            def second_block(*arguments):
+            def second_block(*arguments, **options):
                 stepper.step_block = step_block
                 act()
 
-            def first_block(*arguments):
+            def first_block(*arguments, **options):
                 stepper.step_block = second_block
-                return step_block(*arguments)
+                return step_block(*arguments, **options)
 
             stepper.step_block = first_block
 
-        def rounding_differently(rule, tensors, *arguments):
-            scalars = step_block(rule, tensors, *arguments)
+        def rounding_differently(rule, tensors, *arguments, **options):
+            scalars = step_block(rule, tensors, *arguments, **options)
             tensors[MASTER].mul_(1 + 2**-23)
             return scalars
 
