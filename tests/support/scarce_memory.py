@@ -31,13 +31,16 @@ class Scarcity:
     def __init__(self):
         self._orders = set(os.environ["SCARCE_MEMORY"].split())
         self._limit = 1 << 36
-        self._step = 0
+        self._step = self._epoch = 0
 
     def install(self):
         size_step = step.StepEngine.size_step
 
         def note_step(engine):
-            self._step = engine.member.step + 1
+            # Workers that another's lack has interrupted must not have theirs one after the other, as a job then ends.
+            if self._step == engine.member.step + 1 and self._epoch != engine.plan.epoch:
+                self._orders -= {f"{self._step}:forward", f"{self._step}:weights"}
+            self._step, self._epoch = engine.member.step + 1, engine.plan.epoch
             if engine.plan.epoch == 1 and self._takes("tight"):  # a replacement has no peak yet
                 self._limit = round(1.2 * pretend.counts().bytes_most)
                 pretend.limit_memory(self._limit)
