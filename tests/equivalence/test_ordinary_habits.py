@@ -11,7 +11,7 @@ from support.torchrun_job import ROOT
 from support.training import fault
 
 RUN = str(ROOT / "tests/support/habits/run.py")
-IN_CI = {("two_towers", "pipeline", "killed"), ("averaging", "pipeline", "resumed"), ("classifier", "loop", "killed")}
+IN_CI = {("two_towers", "pipeline", "killed")}
 CASES = [
     pytest.param(script, engine, way, marks=() if (script, engine, way) in IN_CI else pytest.mark.slow)
     for script in SCRIPTS
