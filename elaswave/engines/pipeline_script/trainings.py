@@ -18,14 +18,14 @@ import torch
 
 from elaswave.base import omissions
 from elaswave.base.files import write_file
-from elaswave.core.interim import InterimMembership, begin_interim
+from elaswave.core.interim import InterimMembership
 from elaswave.core.member import Member
 from elaswave.core.waiting import wait_alone
 from elaswave.engines.pipeline.handles import ModelHandle
 from elaswave.errors import LaunchError
 from elaswave.launch import mailbox, write_sandbox
 from elaswave.launch.worker import successor
-from elaswave.launch.worker.node_client import NodeClient
+from elaswave.script.next_training import stay_in_job
 from elaswave.state.checkpoint import saved_values
 
 CLOSED_FILE = "closed"  # in the run folder: the main worker has left the `with` block of its job
@@ -74,27 +74,13 @@ def close(member: Member, main_id: str, outcome: Outcome) -> None:
     if main_id == member.client.worker_id:
         with suppress(OSError):  # they then follow when its script ends
             write_file(outcome.folder.with_name(CLOSED_FILE), "")
-    _stay_in_job(member, main_id, outcome)
+    _end_training(member, main_id, outcome)
 
 
-def _stay_in_job(member: Member, main_id: str, outcome: Outcome | None) -> None:
+def _end_training(member: Member, main_id: str, outcome: Outcome | None) -> None:
     """Keep this process in the job after a training; it has no `outcome` if it has only passed that training."""
-    assert isinstance(member.client, NodeClient)
     worker_ids = () if outcome is None else member.world().members
-    membership = InterimMembership(
-        training_index=member.training_index + 1,
-        client=member.client,
-        communicator=member.communicator,
-        views=member.views,
-        offer=member.prepare_offer(),
-        last_recovery=member.last_recovery,
-        engine_state=outcome,
-        is_after_pipeline=True,
-        has_state=outcome is not None,
-        successors=(main_id, *worker_ids),
-    )
-    begin_interim(membership)
-    member.set_finished(True, stays_in_job=True)
+    stay_in_job(member, outcome, (main_id, *worker_ids), has_state=outcome is not None, is_after_pipeline=True)
     write_sandbox.file_history.end_training()
 
 
@@ -137,7 +123,7 @@ def pass_training(member: Member, model: ModelHandle) -> dict[str, Any]:
         model.load_state_dict(_read(member, f"{share}.pt"), strict=False)
     member.set_step(script["step"])
     member.set_loss(script["loss"])
-    _stay_in_job(member, "", None)
+    _end_training(member, "", None)
     return script
 
 

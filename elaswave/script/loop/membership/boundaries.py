@@ -8,7 +8,6 @@ from typing import Any, NamedTuple, NoReturn
 
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.core.ending import exit_status, note_finished
-from elaswave.core.interim import InterimMembership, begin_interim
 from elaswave.core.joining import take_rank
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.core.waiting import poll_peers
@@ -24,6 +23,7 @@ from elaswave.script.loop.membership.admission import Admission
 from elaswave.script.loop.membership.recovery import Recovery
 from elaswave.script.loop.membership.regrouping import Regrouping
 from elaswave.script.loop.status import Stage
+from elaswave.script.next_training import stay_in_job
 from elaswave.state import states
 
 NAMED_MAX = 3
@@ -375,26 +375,12 @@ class Boundaries:
 
     def stay_for_next_training(self) -> None:
         """Keep this process in the job after its training has ended, as a further one may follow."""
-        member = self._member
         loop = self._loop
         workers = self._workers
-        assert isinstance(member.client, NodeClient)
         between_trainings = BetweenTrainings(
             replay=loop.replay,
             changes=loop.script.changes,
             known_workers=workers.as_known_workers(),
             ready_signals=self.admission.ready_signals,
         )
-        membership = InterimMembership(
-            training_index=member.training_index + 1,
-            client=member.client,
-            communicator=member.communicator,
-            views=member.views,
-            offer=member.prepare_offer(),
-            last_recovery=member.last_recovery,
-            engine_state=between_trainings,
-            has_state=workers.has_state,
-            successors=(loop.status.main_id, *workers.ids),
-        )
-        begin_interim(membership)
-        member.set_finished(True, stays_in_job=True)
+        stay_in_job(self._member, between_trainings, (loop.status.main_id, *workers.ids), has_state=workers.has_state)
