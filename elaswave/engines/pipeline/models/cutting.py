@@ -369,7 +369,8 @@ class ModuleLayer(nn.Module):
             return shell(inputs_embeds=received.hidden, use_cache=False).logits
 
         def add_router_logits(module: nn.Module, inputs: object, output: Any) -> None:
-            output["router_logits"] = () if received.router_logits is None else received.router_logits.unbind()
+            if module is shell.base_model:  # all copies of a script's module share its hooks
+                output["router_logits"] = () if received.router_logits is None else received.router_logits.unbind()
 
         # With labels the model adds the routers' loss, by its own formula and weight, to that of `_zero_loss`.
         labels = torch.full(received.hidden.shape[:2], IGNORED_LABEL, device=received.hidden.device)

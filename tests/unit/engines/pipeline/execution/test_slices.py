@@ -1,7 +1,9 @@
 """A group has the loss and the gradients of plain torch, or refuses the model."""
 
 import copy
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from threading import Barrier
 
 import pytest
 import torch
@@ -153,6 +155,27 @@ def test_a_scripts_model_with_unusual_batches(inputs):
     group.positions[0].compare_with_whole(None)
     assert_alike(group.run(batches), stock_gradients(stock, batches))
     torch.testing.assert_close(given.state_dict(), stock.state_dict(), rtol=0, atol=0)
+
+
+@with_transformers
+def test_copies_of_a_head_that_run_at_once_keep_their_own_routers():
+    layers = Layers(LoadedLM(stock_model("qwen3_moe"), checks_loss=True), seed=0)
+    heads = [layers.build(layers.num_layers - 1) for _ in range(2)]
+    inputs = [(torch.randn(1, 3, 32), None, None, torch.randn(2, 3, 8)) for _ in heads]
+
+    def routers_loss(head, x):
+        return head(x)[1].item()
+
+    one_after_another = [*map(routers_loss, heads, inputs)]
+    both = Barrier(2, timeout=60)
+
+    def meet(*_):
+        both.wait()
+
+    heads[0].shell.base_model.register_forward_pre_hook(meet)  # the copies share it
+    with ThreadPoolExecutor(2) as threads:
+        assert [*threads.map(routers_loss, heads, inputs)] == one_after_another
+    assert len({*one_after_another}) == 2
 
 
 @with_transformers
