@@ -32,6 +32,7 @@ from elaswave.core.checkpoint_writer import CheckpointWriter, Patience
 from elaswave.core.identity import former_script_digests, script_digest, versions
 from elaswave.core.member_core import MemberCore
 from elaswave.core.same_training import optimizer_settings
+from elaswave.core.wrong_results import LEFT_OUT_FILE, note_left_out
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, may_differ, short_path
 from elaswave.launch.stop_deadline import StopEstimate
@@ -115,9 +116,12 @@ class Checkpoints(CheckpointWriter):
         self.stop_estimate = StopEstimate(config.elasticity, first_run_folder())
 
     def set_origin(self, folder: Path, step: int) -> None:
-        """Record the checkpoint that the run resumes from."""
+        """Record the checkpoint that the run resumes from, and take over what its result lacks."""
         self.origin = folder
         self.origin_step = step
+        with contextlib.suppress(ConfigError):  # other formats have no manifest
+            if left_out := read_manifest(folder).left_out:
+                note_left_out(left_out)
         run = folders.run_of(folder)
         self._recorder.track(Kind.CHECKPOINT, step=step, path=str(folder), run=run)
         if run != self.run:  # otherwise it has only gone back
@@ -253,10 +257,7 @@ class Checkpoints(CheckpointWriter):
         return folders.path_of_step(self.folder, step)
 
     def manifest(self, member: MemberCore, step: int, digest: int, shapes: Mapping[str, tuple[int, ...]]) -> Manifest:
-        """Return the manifest of a step's checkpoint, which tells a resumed run what was trained, and how.
-
-        `digest` is that of the state, and `shapes` are those of the parameters, by name.
-        """
+        """Return the manifest of a step's checkpoint, given the state's digest and the parameters' shapes by name."""
         return Manifest(
             step=step,
             digest=f"{digest:016x}",
@@ -270,6 +271,7 @@ class Checkpoints(CheckpointWriter):
             made=optimizer_settings(member),
             code=self.code,
             is_milestone=self.is_milestone(step),
+            left_out=outages.attempt((self._run_folder / LEFT_OUT_FILE).read_text, "") if self._run_folder else "",
         )
 
     # -- whose checkpoints they are --------------------------------------------------------------------------------

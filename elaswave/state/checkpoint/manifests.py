@@ -95,6 +95,7 @@ class Manifest:
         attention: a pipeline's deterministic attention, such as FA3; empty for torch's own.
         schedules: a recent state of each of a pipeline's schedulers, which saves running it from step 1.
         is_milestone: no run deletes it, whatever its own settings.
+        left_out: what the training's result lacks, for which a run that goes on from here ends with status 1.
     """
 
     step: int
@@ -114,6 +115,7 @@ class Manifest:
     attention: str = ""
     schedules: tuple[str, ...] = ()
     is_milestone: bool = False
+    left_out: str = ""
     place: Place = Place()
     rules: int = migrate.REVISION
     readers: int = migrate.READERS
@@ -207,13 +209,11 @@ def read_manifest(folder: Path) -> Manifest:
         manifest = _MANIFEST_VALIDATOR.validate_python(migrate.manifest(values))
         int(manifest.digest, 16)  # raises ValueError unless it is hexadecimal
     except FileNotFoundError:
-        raise ConfigError(
-            RESUME_SETTING, str(folder), f"holds no complete checkpoint: there is no {MANIFEST_FILE}"
-        ) from None
+        why = f"holds no complete checkpoint: there is no {MANIFEST_FILE}"
+        raise ConfigError(RESUME_SETTING, str(folder), why) from None
     except (OSError, ValueError, RecursionError) as error:
-        raise ConfigError(
-            RESUME_SETTING, str(folder), f"{MANIFEST_FILE} cannot be used ({error}); choose another checkpoint"
-        ) from error
+        why = f"{MANIFEST_FILE} cannot be used ({error}); choose another checkpoint"
+        raise ConfigError(RESUME_SETTING, str(folder), why) from error
     return manifest
 
 
@@ -227,11 +227,8 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
             before = stored[section][name]
             after = present[section][name]
             if before != after:
-                raise ConfigError(
-                    RESUME_SETTING,
-                    str(folder),
-                    f"was written with {section}.{name} = {before!r}, this run has {after!r}",
-                )
+                why = f"was written with {section}.{name} = {before!r}, this run has {after!r}"
+                raise ConfigError(RESUME_SETTING, str(folder), why)
     unknown = [
         (f"{section}.{name}", value)
         for section in ("model", *REPORTED)
