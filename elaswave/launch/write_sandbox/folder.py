@@ -212,14 +212,14 @@ class SandboxFolder:
             path = mark.readlink()
             yield from [path] if path.is_file() else files_in(path)
 
-    def temporary_file_of_replay(self) -> Path | None:
-        """Return a temporary file that the replay has written and that is still there, or None.
+    def temporary_files_of_replay(self) -> list[Path]:
+        """Return the temporary files that the replay has written and that are still there.
 
-        It is this process's own, so nobody can compare it with that of another worker.
+        They are this process's own, so nobody can compare them with those of another worker.
         """
         with contextlib.suppress(OSError):
-            return next((path for _, _, path in self._written_in_replay(self.temporary_files(), 1)), None)
-        return None
+            return [path for _, size, path in self._written_in_replay(self.temporary_files(), 1) if size]
+        return []
 
     def remove_temporary_files(self) -> None:
         """Remove the temporary files of the sandbox's processes, which were killed and could not do so."""

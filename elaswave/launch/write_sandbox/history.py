@@ -51,8 +51,8 @@ PRESENT_VARIABLE = "ELASWAVE_SEAL_PRESENT"  # processes before this one have fai
 FILTER_BYTES = 128 << 10
 WRITTEN_MAX = 1000  # paths that a checkpoint names
 SEES_PRESENT = (
-    "a new worker finds the files that this job has written, as {why}. If the script resumes from them, it may begin "
-    "at another place than the others have; see docs/replacements.md#scripts-that-resume-by-themselves"
+    "a new worker finds the files that this job has written, as {why}. If the script opens them, it joins only if it "
+    "tells the job its place; see docs/replacements.md#scripts-that-resume-by-themselves"
 )
 
 
@@ -126,9 +126,21 @@ class FileHistory:
 
     def written_paths(self) -> list[str]:
         """Return some of the files and folders that the present training has created or replaced."""
+        return self._written_in(self._trainings_begun - 1)
+
+    def read_from_present(self) -> str:
+        """Return a path of the coming training that the setup has opened, as it wasn't hidden; empty if none."""
+        if self._has_past or self._folder is None:
+            return ""
+        lost = outages.attempt(partial(os.readlink, self._folder / str(self._trainings_begun) / "lost"), "")
+        return next(
+            (path for path in (lost, *self._written_in(self._trainings_begun)) if path and self.has_read(path)), ""
+        )
+
+    def _written_in(self, training: int) -> list[str]:
         if self._folder is None:
             return []
-        record = self._folder / str(self._trainings_begun - 1)
+        record = self._folder / str(training)
         paths = (path for part in ("old", "new") for _, path in recorded_files(record / part))
         return outages.attempt(lambda: [*islice(paths, WRITTEN_MAX)], list[str]())
 

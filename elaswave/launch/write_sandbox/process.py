@@ -15,7 +15,7 @@ from elaswave.base.patches import Patch
 from elaswave.launch.worker.hidden_output import STREAMS, hide_output, real_streams, replace_descriptor, show_output
 from elaswave.launch.worker.import_hooks import AfterImport, replace_everywhere
 from elaswave.launch.worker.sandbox_hooks import FOLDER_VARIABLE
-from elaswave.launch.write_sandbox import descriptors
+from elaswave.launch.write_sandbox import descriptors, stale_files
 from elaswave.launch.write_sandbox.folder import WHOLE_JOB_VARIABLE, SandboxFolder
 
 WRITE_SANDBOX = Patch(
@@ -45,6 +45,7 @@ on_change: Callable[[], None] = lambda: None  # noqa: E731 (called when this pro
 _folder = SandboxFolder.after_exec(os.environ.get(FOLDER_VARIABLE, ""))
 _is_sandboxed = _folder is not None  # also without the library, and so without a folder
 _may_create_in_replay: bool | None = None  # None before the replay
+_on_wrong_result: Callable[[str], None] | None = None  # likewise
 _job_paths: Sequence[str] = ()
 _preloaded = ""  # the entry that this process has added to LD_PRELOAD
 
@@ -76,13 +77,17 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
     hide_output()
 
 
-def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
+def tighten(
+    job_paths: Sequence[str], *, may_create: bool = False, on_wrong_result: Callable[[str], None] | None = None
+) -> None:
     """Tighten the write sandbox before each replayed step: new files and writes to open logs are redirected, too.
 
     Otherwise the script would save untrained weights under names that the other workers have removed since. With
-    `may_create` it may still create real files, as the main worker's setup is not over yet.
+    `may_create` it may still create real files, as the main worker's setup is not over yet. `on_wrong_result` gets a
+    message if the script reads a temporary file of the replay after that has ended.
     """
-    global _may_create_in_replay
+    global _may_create_in_replay, _on_wrong_result
+    _on_wrong_result = on_wrong_result
     if not _is_sandboxed:
         begin(job_paths)
     if _folder is None:
@@ -106,10 +111,8 @@ def end() -> None:
             worker_log.warning(
                 f"{path} is open in a way that can't be continued: it stays as it is, the rest goes to {new_path}"
             )
-        if path := folder.temporary_file_of_replay():
-            worker_log.warning(
-                f"the replay has written {path} with untrained weights; if training reads it, use job.keep"
-            )
+        if _on_wrong_result is not None and (paths := folder.temporary_files_of_replay()):
+            stale_files.watch(paths, _on_wrong_result)
         folder.remove()
     on_change()
     show_output()

@@ -216,3 +216,13 @@ def test_a_line_says_if_the_earlier_checkpoint_was_too_large_to_keep(capfd):
     in_worker(lambda: can_open("out/last.pt"), begin_training, lambda: (write("out/last.pt"), write("out/new")))
     assert in_worker(lambda: can_open("out/new"), is_new=True) == "True"
     assert f"no room for the earlier {Path.cwd()}/out/last.pt" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("is_hidden", "name", "is_named"), [(0, "last.pt", 1), (1, "last.pt", 0), (0, "latest/model", 0)]
+)
+def test_a_setup_that_has_opened_what_the_training_has_written_is_known(is_hidden, name, is_named, monkeypatch):
+    in_worker(Path("out/last.pt").read_text, begin_training, lambda: write("out/last.pt"))
+    monkeypatch.setenv(history.PRESENT_VARIABLE, "" if is_hidden else "1")
+    found = in_worker(Path("out", name).read_text, file_history.read_from_present, is_new=True)
+    assert found == (str(Path("out/last.pt").resolve()) if is_named else "")

@@ -9,6 +9,7 @@ import gzip
 import logging
 import os
 import pickle
+import queue
 import shutil
 import signal
 import sqlite3
@@ -473,15 +474,20 @@ def test_a_database_that_the_script_has_removed_begins_empty():
     sandboxed(each({"create": create}))
 
 
-def test_temporary_files_that_a_replay_has_written_are_named(capfd):
+def test_a_temporary_file_of_a_replay_is_a_wrong_result_only_if_it_is_read_as_it_was():
     def work():
-        path = Path(tempfile.mkdtemp(), "labels")
+        paths = renewed, stale, unused = [Path(tempfile.mkdtemp(), name) for name in ("renewed", "stale", "unused")]
         assert not write_sandbox.has_temporary_files()
-        write_sandbox.tighten([])
-        path.write_text("untrained")
-        os.utime(path, (2**32, 2**32))
+        told = queue.Queue()
+        write_sandbox.tighten([], on_wrong_result=told.put)
+        for path in paths:
+            path.write_text("untrained")
+            os.utime(path, (2**32, 2**32))
         assert write_sandbox.has_temporary_files()
         write_sandbox.end()
+        unused.unlink()
+        renewed.write_text("trained")
+        assert [renewed.read_text(), stale.read_text()] == ["trained", "untrained"]
+        assert "/stale, which a replay has written" in told.get(timeout=30)
 
     sandboxed(work)
-    assert "/labels with untrained weights" in capfd.readouterr().err
