@@ -137,7 +137,8 @@ class Meshes:
         """
         for name, dimension in zip(getattr(mesh, "_dim_group_names", ()), axes, strict=False):
             group = mesh._get_root_mesh()._pg_registry.get(name)
-            is_job_group = dimension and group is not None and dist.get_backend(group) == BACKEND
+            is_alive = group in distributed_c10d._world.pg_map  # torch's caches keep the meshes of earlier trainings
+            is_job_group = dimension and group is not None and is_alive and dist.get_backend(group) == BACKEND
             if is_job_group and self._groups.get(group) not in grid.inner_axes:
                 self._groups[group] = dimension
                 self._names[name] = group
