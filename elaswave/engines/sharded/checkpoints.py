@@ -272,7 +272,7 @@ class ShardSaver(saver.StateSaver):
         """Return a function that writes this worker's shards of the last snapshot to a checkpoint folder."""
         snapshot = self._engine.shards.committed()
         common_state, tensor_infos = _with_frozen_tensor_infos(snapshot)
-        state = {**common_state, **script_state_of(self._engine.loop)}
+        state = {**common_state, **script_state_of(self._engine.loop), **self._engine.script_tensors.for_checkpoint()}
         manifest = self._manifest(int(digest or "0", 16), state)
         # While a model-parallel group is incomplete, survivors write the failed workers' parts, too.
         if (assigned_parts := self._incomplete_groups.assigned_checkpoint_parts()) is not None:

@@ -174,6 +174,7 @@ class ShardedEngine(ShardedTraining):
 
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         self.state_loader.load_checkpoint(stored)
+        self.script_tensors.resume(stored)
 
     def restoring_variables(self) -> AbstractContextManager[None]:
         """Return a context in which restoring the script's variables leaves the registered objects unchanged."""
@@ -312,7 +313,8 @@ class ShardedEngine(ShardedTraining):
         super().secure_step()
         num_steps_in_loop = self.member.step - self._first_step + 1
         # ever more rarely, as it takes a while
-        if num_steps_in_loop.bit_count() == 1 and not self.has_incomplete_group:
+        is_due = num_steps_in_loop.bit_count() == 1 or self.script_tensors.inspections_due
+        if is_due and not self.has_incomplete_group:
             self.unregistered.watch(self.shards.tensors(), raises=num_steps_in_loop == 1)
             self.script_tensors.inspect()
 

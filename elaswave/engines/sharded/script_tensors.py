@@ -1,12 +1,16 @@
-"""Warns of plain tensors that the script carries from step to step, and that a failure or a resume would spoil."""
+"""Finds plain tensors that the script carries from step to step, and that a failure or a resume would spoil.
+
+One that belongs to a local shard counts as lost when its worker may have got another shard, or another worker's tensor.
+"""
 
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice
 from types import FrameType, ModuleType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 
 from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
@@ -20,6 +24,7 @@ from elaswave.script.variables.objects import is_of_script
 from elaswave.script.variables.undo import is_plain
 
 NAMES_MAX = 3
+OF_SHARDS = "of_shards"  # in a checkpoint: the number of workers, and the paths of the tensors of their shards
 HAS_SHARD_SHAPE = (
     "outlives a step with the shape of this worker's shard, which is another one after a failure",
     "compute it from whole weights, or from the sharded parameter itself and give it to job.keep",
@@ -36,13 +41,20 @@ class _TensorVersion(NamedTuple):
 
 
 class ScriptTensors:
-    """Watches the script's plain tensors between steps. It reads no values, so it doesn't wait for a device."""
+    """Watches the script's plain tensors between steps. It reads no values, so it doesn't wait for a device.
+
+    Attributes:
+        inspections_due: how many of the next steps need `inspect`, as the script has taken a new kind of shard.
+    """
 
     def __init__(self, engine: ShardedCore, shards: CommittedShards) -> None:
         self._shards = shards
         self._engine = engine
         self._shard_shapes = set[torch.Size]()
         self._versions = dict[str, _TensorVersion]()
+        self._of_shards = list[str]()
+        self._workers: tuple[str, ...] = ()  # whose shards these tensors belong to
+        self.inspections_due = 0
 
     def note_local(self, shard: torch.Tensor) -> None:
         """Note a shard that `to_local` returns, if the script itself has called that outside of a batch.
@@ -57,16 +69,37 @@ class ScriptTensors:
 
     def note_shard(self, shard: torch.Tensor) -> None:
         """Note the shape of a local shard that the script has taken as a plain tensor."""
-        if self._engine.grid.shards > 1 or not self._engine.has_begun:
+        if shard.shape not in self._shard_shapes and (self._engine.grid.shards > 1 or not self._engine.has_begun):
             self._shard_shapes.add(shard.shape)
+            self.inspections_due = 2
+
+    def note_recovery(self) -> None:
+        """Count the tensors of shards as lost, if the workers have changed."""
+        if self._engine.loop.workers.ids != self._workers:
+            self._lose(len(self._workers), self._of_shards)
+
+    def for_checkpoint(self) -> dict[str, Any]:
+        return {OF_SHARDS: [len(self._workers), self._of_shards]} if self._of_shards else {}
+
+    def resume(self, checkpoint: Mapping[str, Any]) -> None:
+        """Count a checkpoint's tensors of shards as lost, unless each worker gets back its own."""
+        self._lose(*checkpoint.get(OF_SHARDS, (0, [])))
+
+    def _lose(self, num_workers: int, paths: list[str]) -> None:
+        """Count tensors of the shards of so many workers as lost, unless each rank still has its own."""
+        loop = self._engine.loop
+        num_ranks = loop.ranks.sharded.size or 1  # an own loop has one set of variables for all workers
+        if not num_workers == num_ranks == dist.get_world_size():
+            loop.script.changes.lost.update(paths)
 
     def inspect(self) -> None:
-        """Warn, between two steps, of plain tensors that a failure or a resume would spoil.
+        """Look, between two steps, for plain tensors that a failure or a resume would spoil.
 
         A tensor that has a local shard's shape and changes between steps is taken for a moving average of weights. That
         raises NotElastic while a framework's script can still fall back to running as under torchrun.
         """
         loop = self._engine.loop
+        self.inspections_due = max(0, self.inspections_due - 1)
         previous = self._versions
         tensors = dict(self._tensors())
         self._versions = {
@@ -86,6 +119,8 @@ class ScriptTensors:
             and this_worker.may_fall_back
         ):
             raise NotElastic("a tensor", format_paths(moving_averages[:1]), *HAS_SHARD_SHAPE)
+        self._of_shards = shard_shaped if self._engine.grid.shards * self._engine.grid.mp_size > 1 else []
+        self._workers = loop.workers.ids
         if shard_shaped:
             loop.checks.hints.tell_any_script(
                 "shards", f"{format_paths((moving_averages or shard_shaped)[:1])} {with_remedy(*HAS_SHARD_SHAPE)}"

@@ -75,6 +75,7 @@ class StateLoader(SnapshotComponent):
         self._shards.sharded_for = self._loop.workers.ids
         self._loop.status.step_is_abandoned = False
         self._engine.has_lost_member = False
+        self._engine.script_tensors.note_recovery()
         # The determinism check runs again before the first step, and if a framework's script has ranks of its own.
         self._engine.gradients.restart(
             is_checked=self._shards.committed().step > 0 and not self._loop.ranks.sharded.size

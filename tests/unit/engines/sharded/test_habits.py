@@ -220,3 +220,11 @@ def test_before_the_steps_workers_may_meet_but_not_communicate(job):
     dist.barrier()
     with pytest.raises(ConfigError, match=r"communicates before job\.steps"):
         dist.all_reduce(torch.ones(1))
+
+
+@pytest.mark.parametrize(("workers", "lost"), [(1, set()), (2, {"mean"})])
+def test_a_resume_loses_a_tensor_that_belongs_to_the_shard_of_one_of_several_workers(job, workers, lost):
+    train(job, *make())
+    loop_of(job).engine.script_tensors.resume({"of_shards": [workers, ["mean"]]})
+    assert loop_of(job).script.changes.lost == lost
+    loop_of(job).script.changes.lost.clear()
