@@ -75,6 +75,7 @@ class AccumulationSlots:
         # The index in the step of the slot's first own batch, which gives `_result`.
         self._number_of_result: int | None = None
         self._progress_before_step = dict[str, Any]()
+        self._epoch_of_step = 0
         self.after_batches = list[Callable[[], None]]()
         hooks = hooks_of_script(trainer, BATCH_START, AFTER_BACKWARD, BATCH_END, "optimizer_step")
         self._hooks = {name for _, name in hooks}
@@ -118,11 +119,23 @@ class AccumulationSlots:
     def rewind(self, loop_state: dict[str, Any]) -> None:
         """Reset the counters in a saved fit loop's state to the step's start, if that step is not complete yet.
 
-        That is so within the step's batches, and after an error that has come before the update.
+        That is so within the step's batches, and after an error that has come before the update. After a later error
+        the step counts, and so does an epoch that it ends.
         """
         has_no_update = self._trainer.interrupted and self.step is not None and self._runtime.is_before_update
         if self.is_within_batches or has_no_update:
             loop_state.update(copy.deepcopy(self._progress_before_step))
+        elif self._trainer.interrupted and self.step is not None and self.step.ends_epoch:
+            self._count_epoch(loop_state)
+
+    def _count_epoch(self, loop_state: dict[str, Any]) -> None:
+        """Move saved counters past the step's epoch, which would otherwise end again with the next step."""
+        done = self._epoch_of_step + 1
+        begun = done + (done != self._trainer.max_epochs)
+        epochs = {"ready": begun, "started": begun, "processed": done, "completed": done}
+        loop_state["epoch_progress"] = {"total": epochs, "current": {**epochs}}
+        total = dict.fromkeys(epochs, loop_state[BATCH_PROGRESS]["total"]["ready"])
+        loop_state[BATCH_PROGRESS] = {"total": total, "current": dict.fromkeys(epochs, 0), "is_last_batch": False}
 
     @property
     def _num_rounds(self) -> int:
@@ -145,6 +158,7 @@ class AccumulationSlots:
             reason = f"was {self._num_slots} when the training began, and a run keeps the size of its steps"
             raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, reason, "call `fit` anew for another size")
         self.step = step
+        self._epoch_of_step = self._trainer.current_epoch
         self._first_batch = NO_BATCH
         self._runtime.pause_between_rounds(
             step, opens_rounds=True, has_hooks=bool(self._hooks), shows_gradients=self._has_batch_hooks

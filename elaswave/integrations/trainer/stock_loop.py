@@ -7,7 +7,7 @@ and in a smaller job some of the missing ranks'. The loop is entered for each st
 
 import math
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,7 +22,7 @@ from elaswave.integrations.interface.launched import role
 from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.integrations.trainer.progress import Progress
 from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
-from elaswave.job import Job
+from elaswave.job import Job, loop_of
 from elaswave.script.loop.steps.step import Step
 
 STOPS = ("should_training_stop", "should_epoch_stop")
@@ -80,10 +80,18 @@ class StockStep:
             "num_update_steps_per_epoch": 1,
             "resume_from_checkpoint": None,  # the job skips the batches, and seeds each
         }
-        with suppress(_EpochGoesOn):
+        state = self.trainer.state
+        steps_before = state.global_step
+        try:
             run_epoch(self._view_of_trainer(), model=model, **arguments)
-            return True
-        return False
+        except _EpochGoesOn:
+            return False
+        except Exception:
+            if loop_of(self.job).has_updated_in_step and loop_of(self.job).engine.computes_alone:
+                state.global_step = steps_before + 1  # the checkpoint after this error counts the step
+                state.epoch = self._epoch_after
+            raise
+        return True
 
     def _view_of_trainer(self) -> Proxy:
         """Return the proxy that the Trainer's loop gets as `self`, which routes its main calls to this object."""
