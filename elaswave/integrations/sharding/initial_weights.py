@@ -4,33 +4,34 @@ A script may seed each rank differently, or load its weights only on rank 0.
 
 Each worker reads its whole model once to compare it, and the tensors that differ go through a file that stays in the
 run folder. On several nodes, workers that share a run folder only compare their models, and refuse different ones.
-When a script starts again, each worker keeps its shard of its own model, as with plain FSDP2, and a message says so.
+A process that starts later reads the same file. After a restart without a checkpoint, the script may have loaded one of
+its own instead; the workers then compare their models, too.
 """
 
 import itertools
+import json
+from contextlib import suppress
 from pathlib import Path
 
 from torch import nn
 
 from elaswave.base.files import write_file
+from elaswave.core.identity import digest_of as digest_of_value
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.evaluation.early_weights import (
+    WEIGHTS_FILE,
     adopt_weights_of_main,
     digest_of,
     load_weights,
     save_weights,
 )
-from elaswave.launch.worker import arrival, successor
+from elaswave.launch.worker import arrival
 from elaswave.launch.worker.exit_report import is_worker
-from elaswave.run.run_folder import has_begun
+from elaswave.run.run_folder import GOING_BACK_FILE, has_begun
 
-NOT_BROADCAST = (
-    "rank 0's weights aren't broadcast when the script starts again: each worker keeps its shard of its own model. "
-    "Build the same model on all ranks; see docs/fsdp.md#initial-weights"
-)
 DIFFERS = (
-    "has other weights on another rank, and those of rank 0 aren't broadcast on several nodes",
+    "has other weights on another rank, and those of rank 0 aren't broadcast on several nodes, or in a restart",
     "set one seed before the model is built, and load its weights on all ranks",
 )
 BROADCAST = "broadcast of the initial weights"
@@ -39,25 +40,44 @@ _numbers = itertools.count()
 
 
 def start_from_rank_0(model: nn.Module) -> None:
-    """Give a model that is about to be sharded the weights of rank 0, or warn if that can't be done."""
+    """Give a model that is about to be sharded the weights of rank 0; raise NotElastic if that can't be done."""
     folder = arrival.first_folder()
     workers = arrival.launched_workers()
     if folder is None or not is_worker() or (workers < 2 and arrival.has_one_node()):
         return
-    # A script that starts again later may have loaded a checkpoint, which the first start's weights must not replace.
-    if has_begun(folder):
-        # A successor gets the job's weights.
-        if not (_broadcast_later(model, folder / exchange.FOLDER) or successor.is_successor()):
-            launched.role.tell(NOT_BROADCAST)
-        return
     name = f"sharded-{next(_numbers)}"
-    if arrival.has_one_node():
+    if has_begun(folder):
+        of_model = folder / exchange.FOLDER / f"model-{name}"
+        if not _broadcast_later(model, of_model / WEIGHTS_FILE):
+            repeat_broadcast(model, of_model, "" if arrival.is_spare() else _restart_from_scratch(folder))
+    elif arrival.has_one_node():
         adopt_weights_of_main(model, name, None if arrival.is_spare() else exchange.launched_rank(), workers)
     elif not arrival.is_spare():
         check_same_weights(model, folder / exchange.FOLDER / name)
 
 
-def _broadcast_later(model: nn.Module, folder: Path) -> bool:
+def _restart_from_scratch(run_folder: Path) -> str:
+    """Return a name for the present restart of all workers, if that has no checkpoint; otherwise an empty string."""
+    with suppress(FileNotFoundError):
+        request = json.loads((run_folder / GOING_BACK_FILE).read_text())
+        return "" if request["checkpoint"] else f"restart-{digest_of_value(request['old_workers'])}"
+    return ""
+
+
+def repeat_broadcast(model: nn.Module, folder: Path, restart: str) -> None:
+    """Give a late process's model the weights that rank 0 has passed on through `folder`.
+
+    In a `restart` without a checkpoint, they replace only a model that a rank had at the first start. Raises NotElastic
+    if the workers' models then differ.
+    """
+    first_digests = (sum(json.loads(path.read_text()).values()) for path in folder.glob("*") if path.name.isdigit())
+    if (folder / WEIGHTS_FILE).exists() and (not restart or digest_of(model) in first_digests):
+        load_weights(model, folder / WEIGHTS_FILE)
+    if restart:
+        check_same_weights(model, folder / restart)
+
+
+def _broadcast_later(model: nn.Module, path: Path) -> bool:
     """Let the first of the present ranks pass on its weights, if any other has different ones. Collective.
 
     Returns False if this process only follows the others, or has not met them yet.
@@ -74,10 +94,8 @@ def _broadcast_later(model: nn.Module, folder: Path) -> bool:
     if len({*digests.values()}) > 1:
         if not arrival.has_one_node():
             raise NotElastic("model", type(model).__name__, *DIFFERS)
-        source = min(digests)
-        path = folder / f"weights-{int(digests[source])}.pt"
-        if rank == source and not path.exists():
-            folder.mkdir(exist_ok=True)
+        if rank == min(digests):
+            path.parent.mkdir(parents=True, exist_ok=True)
             save_weights(model, path)
         gather("")  # the file is complete
         load_weights(model, path)
