@@ -6,6 +6,9 @@ Anywhere else a warning names the line. A gather then repeats other ranks' value
 it raises an error.
 """
 
+from collections.abc import Mapping, Sized
+
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.callers import describe_call, is_relay
 from elaswave.integrations.interface.places import ScriptRegion
@@ -17,10 +20,7 @@ from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 MAY_LACK_PART = "a rank has failed, so its part of {call} may be incomplete; run that part again"
-ALL_BATCHES = (
-    "the ranks can't divide the script's loop over an evaluation loader here, so every worker gets all batches, and a "
-    "length that the script has taken earlier may be too small; see docs/differences.md#evaluations"
-)
+SHARE_WAS_TOLD = ("is one rank's share, but a later loop gets all batches", "ask in or after each loop")
 
 
 def rank_for_part(world: World, evaluations: ScriptEvaluations, name: str) -> int | None:
@@ -75,6 +75,15 @@ def divides_loop(world: World) -> bool:
     if (membership := world.interim_membership) is not None:
         return world.has_all_ranks if membership.has_state else exchange.was_loop_divided_after(membership)
     return divides_early_work(world)
+
+
+def check_lengths(world: World, lengths: Mapping[str, int], whole: Sized) -> None:
+    """Fall back, or fail the job at its end, if a line has got a share's length, and a loop now gets the `whole`."""
+    if place := next((place for place, length in lengths.items() if length != len(whole)), ""):
+        refusal = NotElastic("len(loader)", place, *SHARE_WAS_TOLD)
+        if this_worker.may_fall_back:
+            raise refusal
+        world.collectives.note_inexact(str(refusal))
 
 
 def divides_early_work(world: World) -> bool:

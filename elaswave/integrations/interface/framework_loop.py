@@ -10,6 +10,7 @@ from torch import nn
 
 from elaswave.config import Config
 from elaswave.engines.selection import loop_for_kept_models
+from elaswave.integrations.interface.framework_seed import watch_setup
 from elaswave.integrations.ranks.ranks import supply_ranks
 from elaswave.job import Job, loop_of
 from elaswave.script.loop.kind import LoopKind
@@ -59,6 +60,7 @@ def follow_framework(
     loop.adapter.after_handover = after_handover
     loop.adapter.may_run_ahead &= runs_ahead
     loop.script.note_held([*filter(class_of_script, held)])
+    watch_setup(loop)
     loop.replayed.inspector.framework_structure = structure
     loop.optimizer_hooks.steps_by_closure |= steps_by_closure
     loop.replayed.needs_batches &= replays_batches

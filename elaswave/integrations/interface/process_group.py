@@ -61,7 +61,7 @@ RELAYS = frozenset(
         *(f"torch.distributed.{name}" for name in ("distributed_c10d", "c10d_logger", "_functional_collectives")),
         *(f"elaswave.integrations.interface.{name}" for name in ("default_group", "process_group")),
         *("elaswave.integrations.unedited.frameworks", "typing_extensions", "warnings"),
-        *("torch._compile", "torch._dynamo.eval_frame"),
+        *("torch._compile", "torch._dynamo.eval_frame", "torch.overrides", "elaswave.integrations.ranks.stale_tensors"),
     }
 )
 OF_SCRIPTS = ("torch.distributed.nn.functional", "elaswave.integrations.sharding.zero_functions")

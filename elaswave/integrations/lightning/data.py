@@ -1,7 +1,7 @@
 """The batches of an epoch as Lightning's Trainer has them with DDP: their order, their number, and their steps.
 
 Lightning asks for the training data after its sanity check. A sharded job asks before that check, and so does a job on
-several nodes that doesn't reload its loaders. If the check may have changed the data, ElasWave warns.
+several nodes that doesn't reload its loaders. A check that changes the data is refused there.
 """
 
 import math

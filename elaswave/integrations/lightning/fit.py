@@ -18,6 +18,7 @@ from typing import Any
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, launched
+from elaswave.integrations.interface.early_loader import EarlyLoader
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
 from elaswave.integrations.lightning.loaders import hook_of, only_loader
@@ -31,13 +32,12 @@ from elaswave.integrations.lightning.world import SEED_VARIABLE
 from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.launch.worker.arrival import has_one_node
 from elaswave.script.loop.kind import SANITY_KEY
-from elaswave.script.variables.undo import Undo
 from elaswave.state.placeholders import is_sharded
 
 ASKED_EARLY = "ask in configure_optimizers, or resume with as many workers"
 AHEAD_OF_CHECK = (
-    "this run has asked for its training data before the sanity check, and not after it. If that check changes the "
-    "data, the first epoch lacks the change: set num_sanity_val_steps=0"
+    "the sanity check changes the training data, for which this run has to ask before that check",
+    "set it to 0, or leave the data as it is while trainer.sanity_checking",
 )
 
 
@@ -128,9 +128,8 @@ class Fit:
         if is_resumed or (is_late and (self._strategy.is_sharded or not catching_up.is_catching_up(job))):
             self._until_teardown.enter_context(shadowed(trainer, num_sanity_val_steps=0))
         elif is_ahead and checks and self._loader is not None:
-            self._before_fit_loop(
-                partial(self._warn_of_early_loader, Undo({"data": self._loader.loader.dataset}, set()))
-            )
+            early = EarlyLoader(job, self._hook, data=self._loader.loader.dataset, source=fit._data_source.instance)
+            self._before_fit_loop(partial(self._refuse_if_outdated, early))
 
     def _can_follow_sanity_check(self) -> bool:
         """Return whether the job can begin after Lightning's sanity check. A resumed run keeps its original order."""
@@ -150,10 +149,9 @@ class Fit:
 
         self._until_teardown.enter_context(shadowed(fit, run=partial(run, fit.run)))
 
-    def _warn_of_early_loader(self, data_before: Undo) -> None:
-        """Warn if the training data may lack what the sanity check has changed."""
-        if self._trainer.fit_loop._data_source.is_module() or any(data_before.changed_parts()):
-            launched.role.tell(AHEAD_OF_CHECK)
+    def _refuse_if_outdated(self, early: EarlyLoader) -> None:
+        if early.is_outdated():
+            raise NotElastic("Trainer(num_sanity_val_steps)", self._trainer.num_sanity_val_steps, *AHEAD_OF_CHECK)
 
     def _enter_job(self, rows: DirectRows) -> None:
         """Register the module, optimizers and Trainer's progress with the job, and await the first step.

@@ -18,7 +18,7 @@ calls `next`. So the wait grows only with the number of past epochs.
 
 import sys
 from collections import deque
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum, auto
 from itertools import takewhile
@@ -32,6 +32,7 @@ from elaswave.integrations.ranks.collectives.batch_collectives import BatchColle
 from elaswave.integrations.ranks.collectives.passes import copy_of
 from elaswave.integrations.ranks.own_values import OwnValues
 from elaswave.integrations.ranks.rank_snapshots import Meeting, RankSnapshots, SafePoint
+from elaswave.integrations.ranks.stale_tensors import StaleTensors
 from elaswave.integrations.ranks.step_copies import StepCopies
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
@@ -39,9 +40,9 @@ from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.succession import as_successor
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.variables.capture.records import as_bytes, values_of
-from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.changes import format_paths, within
 from elaswave.script.variables.library_objects import has_variables_of_script
-from elaswave.script.variables.objects import running_frames
+from elaswave.script.variables.objects import readable, running_frames
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import states
 
@@ -60,7 +61,6 @@ UNLIKE = (
     "wrong. See docs/replacements.md"
 )
 STARTS_OVER = "{paths} starts over: only rank {rank} had it, and it is too large to be copied. See docs/replacements.md"
-LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
 
 
 class CatchUpStage(IntEnum):
@@ -105,6 +105,7 @@ class RankCatchUp:
         self._norms: list[tuple[str, Any]] = []
         self._operand: Any = None  # of the collective at which this process joins
         self._notices = Notices()
+        self.stale = StaleTensors()
 
     # -- the side of the first survivor ------------------------------------------------------------------------
 
@@ -183,6 +184,7 @@ class RankCatchUp:
         self.stage = CatchUpStage.NOT_AWAITED
         self._point = None
         self._step_copies.end_use()
+        self.stale.stop()
 
     def pass_meeting(self, meeting: Meeting) -> None:
         """Fetch the weights and this rank's variables, if the meeting that the replay has reached is the safe point.
@@ -205,6 +207,7 @@ class RankCatchUp:
 
         The evaluation may use what the script has updated once more since the safe point, such as averaged weights.
         """
+        self.stale.stop()  # torch chooses other kernels for an evaluation while a mode is active
         if self.is_past_safe_point and not self._has_evaluated:
             self._has_evaluated = True
             if self._loop.status.is_in_step:
@@ -324,7 +327,46 @@ class RankCatchUp:
         loop.reports.trackers.resume(place["trackers"], logs=loop.ranks.own == 0)
         reads_gradients = loop.status.kind.reads_gradients or not loop.status.kind.is_of_framework
         if self._point is not None and self._point.meeting == Meeting.REDUCTION and reads_gradients:
-            self._step_copies.take(place["copies"], self._step)
+            self._step_copies.take(place["copies"])
+        self._mark_stale_tensors()
+
+    def _mark_stale_tensors(self) -> None:
+        """Mark what this process has in place of the failed worker's tensors that were too large to be copied."""
+        loop = self._loop
+        self.stale = StaleTensors(loop.ranks.own, self._step)
+        if self._point is None or self._point.meeting == Meeting.BETWEEN_STEPS:
+            return
+        for path, tensor in self._stand_ins().items():
+            self.stale.mark([tensor], readable(path))
+        if self._step_copies.are_lacking:
+            weights = [weight for weight in loop.kept.parameters() if weight.requires_grad]
+            self.stale.mark([*weights, *(weight.grad for weight in weights)], "gradients and weights")
+
+    def _stand_ins(self) -> dict[str, torch.Tensor]:
+        """Return what the replay has left in place of the large tensors that each step makes anew, by path."""
+        stored = self._package["values"].get(self._loop.ranks.own)
+        left_out = () if stored is None else values_of(as_bytes(stored)).left_out
+        # A framework fills the same dict in each step, so its entries only seem to last.
+        refilled = [name for name, held in self._loop.script.held_by_framework.items() if type(held) is dict]
+        return self._tensors_within({*left_out} - {*self._package["lasting"]} | {*within(left_out, refilled)})
+
+    def _tensors_within(self, paths: Collection[str] | None = None) -> dict[str, torch.Tensor]:
+        """Return the script's tensors at or below these paths, or all of them, by path."""
+        parts = (part for holder in self._loop.script.reachable_objects() for part in holder.parts())
+        tensors = {path: part for path, _, part in parts if isinstance(part, torch.Tensor)}
+        return tensors if paths is None else {path: tensors[path] for path in within(tensors, paths)}
+
+    def _note_stale_results(self, package: Mapping[str, Any]) -> None:
+        """Tell of the variables, and the operand at the join, that the script has computed from stale tensors.
+
+        A variable that has the survivors' value is right all the same.
+        """
+        self.stale.stop()
+        self.stale.note_result("a collective's operand", self._operand)
+        if tensors := {path: part for path, part in self._tensors_within().items() if self.stale.lacking_in(part)}:
+            paths = self._snapshots.paths_unlike(values_of(as_bytes(package["at_wait"])), tensors)
+            paths -= self._stand_ins().keys()
+            self.stale.note_result(format_paths(sorted(paths)), [tensors[path] for path in paths])
 
     def _take_values(self, package: Mapping[str, Any]) -> None:
         """Restore this rank's variables from its snapshot; if that is lost, those that are the same on all ranks."""
@@ -341,8 +383,6 @@ class RankCatchUp:
                     worker_log.warning(STARTS_OVER.format(rank=rank, paths=format_paths(lost)))
                     loop.script.changes.lost.update(lost)
             snapshots.restore(values)
-            if values.left_out and self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
-                worker_log.warning(LEFT_OUT.format(rank=rank, step=self._step, paths=format_paths(values.left_out)))
         elif self._point is not None:
             values = values_of(as_bytes(package["of_survivor"]))
             snapshots.restore(values, {*values.paths} - {*package["differing"]})
@@ -374,6 +414,7 @@ class RankCatchUp:
         values = values_of(as_bytes(self._package["before_update"]))
         # A restored variable is another object, so it would miss what a collective is about to write in place.
         shared = {*self._package["shared"]} - self._paths_of_operand()
+        self.stale.clear(self._tensors_within(shared).values())
         if not (paths := self._snapshots.paths_unlike(values, shared)):
             return
         aliases = {path for path in shared & values.records.keys() if values.records[path].is_alias}
@@ -386,8 +427,7 @@ class RankCatchUp:
     def _paths_of_operand(self) -> set[str]:
         """Return the paths of the tensors that share memory with the operand of the collective at the join."""
         addresses = {*map(_address_of, tree_leaves(self._operand))} - {0}
-        holders = self._loop.script.reachable_objects() if addresses else ()
-        return {path for holder in holders for path, _, part in holder.parts() if _address_of(part) in addresses}
+        return {path for path, tensor in self._tensors_within().items() if _address_of(tensor) in addresses}
 
     def _warn_of_new_differences(self, package: Mapping[str, Any]) -> None:
         """Warn of variables that differ from the survivors' here, though they never differed between the ranks.
@@ -418,6 +458,7 @@ class RankCatchUp:
         ):
             self._warn_of_new_differences(package)
             self.before_update()
+        self._note_stale_results(package)
         self._snapshots.adopt(self._point, package)
         self._take_gradients(place)
         if place["is_in_pass"]:

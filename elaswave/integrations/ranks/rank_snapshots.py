@@ -431,6 +431,7 @@ class RankSnapshots:
             "before_update": rows[0]["before_update"],
             "shared": sorted(shared - self.differing),
             "is_shared_proven": bool(second),
+            "lasting": self._own.suspects(),
             "at_wait": as_tensor(self.present_values(present_capture).encode()),
             "results": self.results,
             "norms": self.norms,

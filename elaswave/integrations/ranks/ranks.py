@@ -65,6 +65,7 @@ class FrameworkRanks(WaitingRanks):
     Attributes:
         carried_gradients: what a script leaves in `.grad` from one step to the next.
         last_step: keeps what the checkpoint of a finished training needs.
+        first_step_checks: each is called once, before the first step that this worker doesn't replay.
     """
 
     def __init__(self, loop: Loop) -> None:
@@ -72,6 +73,7 @@ class FrameworkRanks(WaitingRanks):
         super().__init__(loop)
         self.carried_gradients = CarriedGradients(loop.member, loop.kept, loop.replay, loop.status)
         self.last_step = LastStep(loop, self.snapshots)
+        self.first_step_checks = list[Callable[[], None]]()
         self._has_offered = False  # this rank's variables, at the present boundary
         self._is_safe_point = False  # that boundary is one
 
@@ -119,6 +121,8 @@ class FrameworkRanks(WaitingRanks):
             self.steering.note_shared_batches()
         self.has_evaluated = False
         self.snapshots.for_checkpoint = {}
+        while self.first_step_checks and not self._loop.is_catching_up:
+            self.first_step_checks.pop()()
 
     @property
     def row_size(self) -> int:
@@ -163,6 +167,7 @@ class FrameworkRanks(WaitingRanks):
     # -- between two steps -------------------------------------------------------------------------------------
 
     def before_meeting(self) -> None:
+        self.catch_up.stale.stop()
         self.wait()
         if self._loop.status.is_between_steps:
             self.choose_mode()
@@ -293,8 +298,10 @@ class FrameworkRanks(WaitingRanks):
         self.catch_up.pass_meeting(Meeting.BETWEEN_STEPS)
 
     def replay_update(self, optimizer: torch.optim.Optimizer) -> None:
+        weights = [weight for group in optimizer.param_groups for weight in group["params"]]
         self.catch_up.before_update()
-        self.step_copies.update(weight for group in optimizer.param_groups for weight in group["params"])
+        self.step_copies.update(weights)
+        self.catch_up.stale.clear(weights)
 
     def join_here(self) -> bool:
         return self.catch_up.join_here()

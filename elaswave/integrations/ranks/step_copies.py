@@ -14,17 +14,12 @@ from typing import Any, NamedTuple
 import torch
 
 from elaswave.base.device import CPU, never_used_memory
-from elaswave.base.log import worker_log
 from elaswave.integrations.ranks.rank_snapshots import RankSnapshots
 from elaswave.script.loop.core import LoopCore
 
 SMALL_BYTES = 16 << 20
 HOST_BYTES_MAX = 2 << 30
 DEVICE_SHARE = 0.25  # of the memory that the training has never needed; a recovery holds the copies twice
-NEWER_STATE = (
-    "the new rank {rank} repeats the lines behind backward in step {step} with the survivors' newer gradients and "
-    "weights. What the script itself reads from those may be wrong in that step; see docs/replacements.md"
-)
 
 
 class Copies(NamedTuple):
@@ -119,16 +114,14 @@ class StepCopies:
         """Whether this process is a replacement that uses the copies, and has not joined yet."""
         return self._use is not Use.NONE
 
-    def take(self, copies: Sequence[Any] | None, step: int) -> None:
+    def take(self, copies: Sequence[Any] | None) -> None:
         """Take a survivor's copies of a step's gradients and weights, in a replacement within the script's `backward`.
 
-        `copies` is what `of_safe_point` has returned; if it is None, warn that this worker has only newer values.
+        `copies` is what `of_safe_point` has returned; if it is None, this worker has only newer values.
         """
         self._use = Use.NONE if copies is None else Use.TAKEN
         self._copies = Copies(*copies or ())
         self.are_lacking = copies is None
-        if self.are_lacking:
-            worker_log.warning(NEWER_STATE.format(rank=self._loop.ranks.own, step=step))
 
     def _put_in_place(self) -> None:
         """Give the parameters the copied gradients and weights, and keep the survivors' weights for `update`."""

@@ -2,7 +2,7 @@
 
 import copy
 import operator
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -18,6 +18,7 @@ from torch.utils.data import DistributedSampler
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, divided_work, launched
 from elaswave.integrations.interface.launched import evaluations, role, world
+from elaswave.integrations.interface.loops.prepared_loader import place_that_uses_length
 from elaswave.integrations.interface.own_loaders import LoaderHook, divides_itself, has_stream, loader_of_job
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.trainer.attributes import mark_attributes, shadowed
@@ -31,6 +32,10 @@ UNSPLIT = (
     "leave it out, and give each rank its own batch size",
 )
 CHANGED = ("has no effect where a worker loads the batches of other ranks", "make that change before it is prepared")
+ALL_BATCHES = (
+    "the ranks can't divide the script's loop over an evaluation loader here, so every worker gets all batches; see "
+    "docs/differences.md#evaluations"
+)
 NESTED = ("gives each rank the batches of all", "prepare it in the method that returns the outer loader")
 
 
@@ -63,6 +68,10 @@ class EvaluationLoader(DataLoaderShard):
 
     _is_read_in_batches = False  # the script has looped over it within a batch
 
+    _has_looped = False
+    # By line, what the script has last got there; only lines that have asked before the first loop.
+    _early_lengths: Mapping[str, int] = frozendict()
+
     def __len__(self) -> int:
         """Return the rank's number of batches if the next loop is likely to be divided, and otherwise that of all."""
         is_divided = (
@@ -70,17 +79,22 @@ class EvaluationLoader(DataLoaderShard):
             if world.place is ScriptRegion.BATCH
             else divided_work.divides_loop(world)
         )
-        return super().__len__() if is_divided else len(whole_of(self))
+        length = super().__len__() if is_divided else len(whole_of(self))
+        if (place := place_that_uses_length()) and (place in self._early_lengths or not self._has_looped):
+            self._early_lengths = {**self._early_lengths, place: length}
+        return length
 
     def __iter__(self) -> Generator[Any]:
         """Yield this rank's shard of the batches; where the ranks can't split the loop, warn and yield all batches."""
         rank = divided_work.rank_for_loop(world, evaluations, "the loop over an evaluation loader")
+        self._has_looped = True
         if rank is None:
             if world.imitated is not None and world.is_loading:
                 raise NotElastic("a prepared loader", "read by another loader", *NESTED)
             self._is_read_in_batches |= world.place is ScriptRegion.BATCH
             if not world.is_repeating:
-                role.tell(divided_work.ALL_BATCHES)
+                role.tell(ALL_BATCHES)
+                divided_work.check_lengths(world, self._early_lengths, whole_of(self))
             yield from checked_whole_of(self)
             return
         self.batch_sampler.process_index = rank % self.batch_sampler.num_processes

@@ -70,13 +70,14 @@ def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, health
 def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(tmp_path):
     options = {"script": REDUCES, "workers": 2, "COPIES": "none"}
     options["ELASWAVE_SETTINGS"] = """--elasticity.may_lose='["largest", "alarm", "clipped"]'"""
-    killed = run(tmp_path / "killed", DIE="norm:2,count:4,alarm:6,late:9", **options)
+    killed = run(tmp_path / "killed", DIE="norm:2,count:4,alarm:6,late:9", fails=True, **options)
     assert len([*tmp_path.glob("killed/died*")]) == 4
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)) != {}, killed
     assert {*re.findall(r"takes the survivor's (.*) in step", killed)} == {"largest"}
     named = {int(step): paths for paths, step in re.findall(r"has computed another (.*) in step (\d+)", killed)}
     assert named == {2: "largest", 4: "largest", 6: "alarm, largest", 9: "clipped"}, killed
-    assert re.findall(r"behind backward in step (\d+) with the survivors' newer", killed) == ["2", "4", "6", "9"]
+    assert {*re.findall(r"in step (\d+) without the failed worker's gradients", killed)} == {"2", "4", "6", "9"}
+    assert "the training has finished, but the new rank 0 has computed a value at" in killed
 
 
 @pytest.mark.slow
@@ -97,7 +98,6 @@ def test_a_replacement_finds_the_gradients_and_weights_that_the_failed_worker_ha
     assert len([*tmp_path.glob("killed/died*")]) == len(kills.split(","))
     assert "scores" in results_in(killed)
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)), killed
-    assert "newer gradients" not in killed
 
 
 @pytest.mark.slow

@@ -73,7 +73,8 @@ def fit(*mixins, data=SAMPLES, resume=None, optimizer=partial(torch.optim.SGD, l
     defaults = {"strategy": elastic_lightning.NAME, "max_epochs": 2, "accumulate_grad_batches": 3}
     trainer = lightning.Trainer(enable_checkpointing="callbacks" in options, **quiet | defaults | options)
     module = type("Mixed", (*mixins, Module), {})()
-    trainer.fit(module, DataLoader(data), DataLoader(SAMPLES[:1]), ckpt_path=resume)
+    loaders = () if data is None else (DataLoader(data), DataLoader(SAMPLES[:1]))
+    trainer.fit(module, *loaders, ckpt_path=resume)
     return module
 
 
@@ -120,7 +121,7 @@ def test_a_batch_norm_has_the_statistics_of_rank_0(momentum, monkeypatch):
 
 
 @pytest.mark.parametrize("has_one_node", [True, False])
-def test_the_training_data_is_asked_for_after_the_sanity_check_or_that_is_told(has_one_node, monkeypatch, told):
+def test_the_training_data_is_asked_for_after_the_sanity_check_or_a_change_is_refused(has_one_node, monkeypatch):
     class Shortening:
         def on_validation_end(self):
             data.rows = 4
@@ -133,8 +134,33 @@ def test_the_training_data_is_asked_for_after_the_sanity_check_or_that_is_told(h
             return self.rows
 
     monkeypatch.setattr("elaswave.integrations.lightning.fit.has_one_node", lambda: has_one_node)
-    module = fit(Shortening, data=(data := Data()), num_sanity_val_steps=1, max_epochs=1)
-    assert (module.trainer.num_training_batches, len(told)) == ((4, 0) if has_one_node else (16, 1))
+    with nullcontext() if has_one_node else pytest.raises(NotElastic, match="sanity check changes the training data"):
+        module = fit(Shortening, data=(data := Data()), num_sanity_val_steps=1, max_epochs=1)
+        assert module.trainer.num_training_batches == 4
+
+
+@pytest.mark.parametrize("changed", ["nothing", "score", "rows", "batch_size"])
+def test_an_early_train_dataloader_is_refused_only_if_the_sanity_check_changes_its_result(changed, monkeypatch):
+    class Changing:
+        rows, batch_size = 16, 1
+
+        def note(self, *_):
+            pass
+
+        def train_dataloader(self):
+            return DataLoader(SAMPLES[: self.rows], self.batch_size, shuffle=True)
+
+        def val_dataloader(self):
+            return DataLoader(SAMPLES[:1])
+
+        def on_validation_end(self):
+            if changed != "nothing":
+                setattr(self, changed, 4)
+
+    monkeypatch.setattr("elaswave.integrations.lightning.fit.has_one_node", lambda: False)
+    with pytest.raises(NotElastic, match="sanity check") if changed in ("rows", "batch_size") else nullcontext():
+        module = fit(Changing, data=None, num_sanity_val_steps=1, max_epochs=1)
+        assert (module.global_step, getattr(module, changed, 4)) == (6, 4)
 
 
 def test_an_optimizer_that_calls_its_closure_again_gets_the_whole_step_again():

@@ -44,7 +44,7 @@ SHARE_WAS_TOLD = (
 ASK_LATER = "Ask in or after the loop; for an evaluation, also within torch.no_grad()"
 
 
-def _place_that_uses_length() -> str:
+def place_that_uses_length() -> str:
     """Return the file and line where the script is calling `len` on a loader.
 
     The result is empty if a library asks, as a progress bar does, or if the script only prints the length.
@@ -111,7 +111,7 @@ class Loader:
             return max(0, len(self.share_of(world.rank)) - self._skipped)
         length = self._length(evaluates=evaluates)
         is_of_share = evaluates and self._stage is not None
-        if self in _unused_loaders[self._training] and not is_of_share and (place := _place_that_uses_length()):
+        if self in _unused_loaders[self._training] and not is_of_share and (place := place_that_uses_length()):
             self.early_lengths.setdefault(length, place)
         return length
 
