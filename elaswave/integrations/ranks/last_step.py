@@ -17,11 +17,12 @@ from elaswave.integrations.ranks.missing_rank import Remedy, choose_remedy
 from elaswave.integrations.ranks.rank_snapshots import RankSnapshots
 from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.checkpoints.state import script_state_of
+from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.loop import Loop
 from elaswave.script.variables.changes import copy_on_host
 from elaswave.state import state_copies, states
 
-RUNS_AGAIN = " (what ran between the last step and the training's end runs again, and may count twice)"
+RUNS_AGAIN = " (what ran between the last step and the training's end runs again)"
 NUM_KEEPERS = 2  # so many of the first workers can write the last step
 Weights = list[tuple[torch.nn.Module, Any]]  # models, each with a state
 
@@ -44,6 +45,7 @@ class LastStep:
         self._trained: Weights = []
         self._object_states = dict[int, Any]()  # by the id of a kept object
         self.rank_variables = dict[int, bytes]()
+        self._schedules = dict[str, Any]()  # a record of `Schedules`, from where the script has left its loop
 
     def keep_variables(self) -> None:
         """Snapshot the script's variables at the end of a training, so that a checkpoint can still be written later.
@@ -63,6 +65,7 @@ class LastStep:
         self._digest = loop.kept.digest()
         if loop.status.weights_digest in ("", f"{self._digest:016x}"):
             self.script_state = script_state_of(loop, at_safe_point=True)
+            self._schedules = self._schedules or snapshots.schedules.noted()
 
     def keep_object(self, kept_object: Any) -> None:
         """Snapshot the state of a registered object (see `Job.keep`) and the script's variables, for checkpoints.
@@ -77,10 +80,12 @@ class LastStep:
         loop = self.loop
         if loop.ranks.are_several and (loop.ranks.is_live or not loop.is_catching_up):
             self.rank_variables = self._snapshots.encoded_after_step()
+            self._schedules = self._snapshots.schedules.present()
 
     def begin_loop(self) -> None:
         """Drop the snapshots of the last loop's end."""
         self.rank_variables = {}
+        self._schedules = {}
         self._object_states = {}
 
     def keep_weights(self) -> None:
@@ -93,6 +98,8 @@ class LastStep:
         """Return a checkpoint's content: the loop's present `state`, overridden by the end-of-training snapshots."""
         pairs = zip(self.loop.kept.objects, state["kept"], strict=True)
         kept = [self._object_states.get(id(kept_object), present) for kept_object, present in pairs]
+        if self.script_state and self.loop.status.kind.driver is Driver.PREPARED_LOADER:
+            kept = self._snapshots.schedules.in_states(self._schedules, kept)  # the script may step them after its loop
         return state | {"kept": kept} | (self.script_state or script_state())
 
     def save(self, save: Callable[[], None]) -> None:

@@ -1,6 +1,7 @@
 """Records the learning rates at a safe point. A replacement steps them from there, as the survivors have done."""
 
 from collections.abc import Mapping
+from itertools import zip_longest
 from typing import Any
 
 import torch
@@ -24,7 +25,10 @@ class Schedules:
 
     def note(self) -> None:
         """Record the present options of the optimizers, and the states of the schedulers."""
-        self._noted = {
+        self._noted = self.present()
+
+    def present(self) -> dict[str, Any]:
+        return {
             "groups": [[_options_of(group) for group in optimizer.param_groups] for optimizer in self._kept.optimizers],
             "schedulers": {name: scheduler.state_dict() for name, scheduler in self._schedulers.items()},
         }
@@ -46,6 +50,16 @@ class Schedules:
         for name, state in noted["schedulers"].items():
             if name in self._schedulers:
                 self._schedulers[name].load_state_dict(state)
+
+    def in_states(self, noted: Mapping[str, Any], kept_states: list[Any]) -> list[Any]:
+        """Return the states of the kept objects with the options and the schedulers' states of a record."""
+        groups = dict(zip(map(id, self._kept.optimizers), noted["groups"], strict=False))
+        result = [noted["schedulers"].get(str(number), state) for number, state in enumerate(kept_states)]
+        for number, thing in enumerate(self._kept.objects):
+            if id(thing) in groups:
+                present = zip_longest(result[number]["param_groups"], groups[id(thing)], fillvalue={})
+                result[number] = result[number] | {"param_groups": [group | options for group, options in present]}
+        return result
 
     def adopt(self, noted: Mapping[str, Any]) -> None:
         """Take another worker's `noted` as this one's record, without applying it."""

@@ -34,10 +34,10 @@ def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int 
     folder = run_folder / exchange.FOLDER / f"model-{number}"
     path = folder / WEIGHTS_FILE
     tensors = _tensors_of(module)
-    if rank is not None and not (path.exists() or has_begun(run_folder)):
+    if rank is not None and not has_begun(run_folder):
         folder.mkdir(parents=True, exist_ok=True)
         write_file(folder / str(rank), json.dumps({name: _digest_of(tensor) for name, tensor in tensors.items()}))
-        if rank == 0:
+        if rank == 0 and not path.exists():
             save_weights(module, path, _differing(tensors, [folder / str(other) for other in range(ranks)]))
     exchange.await_files(run_folder, [path], "the broadcast of rank 0's weights")
     if path.exists():
