@@ -74,19 +74,16 @@ class ScriptTensors:
             self.inspections_due = 2
 
     def note_recovery(self) -> None:
-        """Count the tensors of shards as lost, if the workers have changed."""
+        """Count the tensors of shards as lost, if the workers have changed: a standby has built another shard."""
         if self._engine.loop.workers.ids != self._workers:
-            self._lose(len(self._workers), self._of_shards)
+            self._engine.loop.script.changes.lost.update(self._of_shards)
 
     def for_checkpoint(self) -> dict[str, Any]:
         return {OF_SHARDS: [len(self._workers), self._of_shards]} if self._of_shards else {}
 
     def resume(self, checkpoint: Mapping[str, Any]) -> None:
         """Count a checkpoint's tensors of shards as lost, unless each worker gets back its own."""
-        self._lose(*checkpoint.get(OF_SHARDS, (0, [])))
-
-    def _lose(self, num_workers: int, paths: list[str]) -> None:
-        """Count tensors of the shards of so many workers as lost, unless each rank still has its own."""
+        num_workers, paths = checkpoint.get(OF_SHARDS, (0, []))
         loop = self._engine.loop
         num_ranks = loop.ranks.sharded.size or 1  # an own loop has one set of variables for all workers
         if not num_workers == num_ranks == dist.get_world_size():
