@@ -7,8 +7,9 @@ import torch
 from torch import nn
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface.evaluation.early_weights import adopt_weights_of_main, digest_of
 from elaswave.integrations.interface.process_group import RankGroup
-from elaswave.integrations.sharding.initial_weights import check_same_weights
+from elaswave.integrations.sharding.initial_weights import check_same_weights, repeat_broadcast
 
 
 def gathered(output_rows):
@@ -35,3 +36,20 @@ def test_a_sharded_model_whose_weights_differ_between_nodes_is_refused(tmp_path)
         check_same_weights(model, digest_file)
     with pytest.raises(NotElastic, match="other weights on another rank"):
         check_same_weights(nn.Linear(2, 2), digest_file)
+
+
+def model_of(seed):
+    torch.manual_seed(seed)
+    return nn.Linear(2, 2)
+
+
+def test_a_late_process_gets_the_first_weights_of_rank_0_unless_it_has_loaded_others(tmp_path, monkeypatch):
+    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(tmp_path))
+    adopt_weights_of_main(model_of(0), "sharded-0", 0, 2)  # rank 1 is late, so all tensors are written
+    adopt_weights_of_main(model_of(1), "sharded-0", 1, 2)
+    (folder,) = tmp_path.glob("*/model-sharded-0")
+    for seed, restart, expected in [(7, "", 0), (1, "a", 0), (0, "a", 0), (7, "b", 7), (7, "b", 7)]:
+        repeat_broadcast(model := model_of(seed), folder, restart)
+        assert digest_of(model) == digest_of(model_of(expected))
+    with pytest.raises(NotElastic, match="other weights on another rank"):
+        repeat_broadcast(model_of(1), folder, "b")
