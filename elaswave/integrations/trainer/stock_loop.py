@@ -19,10 +19,11 @@ from accelerate.state import GradientState
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.launched import role
+from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.integrations.trainer.progress import Progress
-from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
-from elaswave.job import Job, loop_of
+from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, leave_if_abandoned
+from elaswave.job import Job
 from elaswave.script.loop.steps.step import Step
 
 STOPS = ("should_training_stop", "should_epoch_stop")
@@ -86,8 +87,8 @@ class StockStep:
             run_epoch(self._view_of_trainer(), model=model, **arguments)
         except _EpochGoesOn:
             return False
-        except Exception:
-            if loop_of(self.job).has_updated_in_step and loop_of(self.job).engine.computes_alone:
+        except Exception as error:
+            if not (isinstance(error, StepAbandoned) or Runtime(self.job).is_before_update):
                 state.global_step = steps_before + 1  # the checkpoint after this error counts the step
                 state.epoch = self._epoch_after
             raise
