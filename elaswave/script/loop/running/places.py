@@ -18,7 +18,7 @@ from torch.utils.data import Dataset, Sampler
 
 from elaswave.base.clock import READERS
 from elaswave.base.user_code import is_of_product, module_of
-from elaswave.script.loop.running.liveness import Body, Variable, body_at
+from elaswave.script.loop.running.liveness import Body, Variable, body_at, sets_globals
 from elaswave.script.loop.running.tracing import copy_of, is_traceable
 from elaswave.script.variables import objects
 from elaswave.script.variables.objects import ARRAYS, is_of_script
@@ -92,6 +92,13 @@ class Seen(NamedTuple):
     thing: Any
     contents: Any
 
+    @property
+    def is_inert(self) -> bool:
+        """Whether it is a root, or a function that has no values of its own and sets no global variable."""
+        if type(self.thing) is FunctionType:
+            return not (self.contents or self.thing.__closure__ or sets_globals(self.thing.__code__))
+        return type(self.thing) is Namespace
+
     def has_changed(self) -> bool:
         now = contents_of(self.thing)
         before = self.contents
@@ -152,10 +159,13 @@ class Site:
         self.body: Body = body_at(frame.f_code, frame.f_lasti)
         self.module: str = frame.f_globals.get("__name__", "")
 
-    def kinds(self) -> list[type]:
-        """Return the types of the live variables."""
-        scopes = self.frame.f_globals, self.frame.f_locals
-        return [type(scopes[is_local].get(name)) for name, is_local in self.body.live]
+    def kinds(self, roots: Iterable[tuple[str, Collection[str]]]) -> list[Any]:
+        """Return the types of some variables of each root; of a function, its code."""
+        kinds = list[Any]()
+        for root, names in roots:
+            values = map(self._root(root).variables.get, names)
+            kinds += [value.__code__ if type(value) is FunctionType else type(value) for value in values]
+        return kinds
 
     def place_of(self, variable: Variable) -> Place:
         root = "" if variable.is_local else self.module

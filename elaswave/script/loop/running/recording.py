@@ -66,7 +66,8 @@ class Knowledge:
         replaced: the places in which the last batch has left something large.
         uncopied: arrays that a batch has written to before there was a copy of them.
         is_opaque: a batch's record has depended on running values in a way that no tracer has seen.
-        idle_kinds: the types of the loop's live variables, if it sets none of them, and none has led to a holder.
+        idle_roots: the variables that the loop and its functions read, if they set none, and none leads to a holder.
+        idle_kinds: their `Site.kinds`.
     """
 
     traced: set[Path] = field(default_factory=set)
@@ -76,7 +77,13 @@ class Knowledge:
     uncopied: set[Path] = field(default_factory=set)
     is_opaque: bool = False
     num_passes: int = 0
-    idle_kinds: list[type] | None = None
+    idle_roots: Sequence[tuple[str, Collection[str]]] = ()
+    idle_kinds: list[Any] | None = None
+
+    def derived_in(self, site: Site) -> list[Place]:
+        """Return the variables that a loop's body computes from running values, and that the code after it reads."""
+        names = {path[-1][0] if type(path[-1]) is tuple else path[-1] for path in self.traced}
+        return [site.place_of(variable) for variable, sources in site.body.results.items() if names & sources]
 
     def learn(self, path: Path) -> None:
         self.traced.add(path)
@@ -136,10 +143,15 @@ class Recording:
         self._replaced = set[Path]()
         self._traced = dict[Path, tuple[Place, Any]]()
         self._compiled = set[Path]()  # known places without a tracer
+        derived = knowledge.derived_in(site) if knowledge.traced and site.body.results else ()
+        self._derived = [(place, place.read()) for place in derived]
         self.causes = list[Path]()
         self.holders = [*site.holders(knowledge.holders, knowledge.scratch, is_thorough=is_thorough)]
-        is_idle = not knowledge.traced and all(len(seen.path) == 1 for seen in self.holders)
-        knowledge.idle_kinds = site.kinds() if is_idle and not (is_thorough or knowledge.holders) else None
+        may_be_idle = not (is_thorough or knowledge.traced or knowledge.holders)
+        is_idle = may_be_idle and all(type(seen) is Seen and seen.is_inert for seen in self.holders)
+        roots = [seen for seen in self.holders if type(seen.thing) is Namespace] if is_idle else ()
+        knowledge.idle_roots = [(seen.path[0], seen.thing.names) for seen in roots]
+        knowledge.idle_kinds = site.kinds(knowledge.idle_roots) if is_idle else None
         for seen in self.holders if is_traced and knowledge.traced else ():
             if type(seen) is Seen and (len(seen.path) == 1 or seen.path in knowledge.holders):
                 self._put_tracers(seen)
@@ -281,6 +293,9 @@ class Recording:
 
     def _note_temporaries(self) -> None:
         """Take tracers out of the loop's other variables, and note the values that these derive from running ones."""
+        for place, old in self._derived:
+            if is_result(new := place.read()) and (new is not old or isinstance(new, int)):
+                self.causes.append(place.path)  # a function such as `math.exp` has dropped the tracer
         for variable in self._site.body.stored - self._site.body.live:
             place = self._site.place_of(variable)
             value = place.read()
@@ -305,6 +320,12 @@ class Recording:
         self._knowledge.traced.discard(path)
         self._start.places.pop(path, None)
         self._start.contents.pop(path, None)
+
+
+def is_result(value: Any) -> bool:
+    """Return whether a variable holds a text, a number, or a small array without a graph, and no tracer."""
+    is_plain = value is not ABSENT and not isinstance(value, Tracer)
+    return is_plain and _is_small(value) and not getattr(value, "requires_grad", False)
 
 
 def _is_small(value: Any) -> bool:

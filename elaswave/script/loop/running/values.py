@@ -19,7 +19,15 @@ from elaswave.script.loop.core import LoopCore
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.running import tracing
 from elaswave.script.loop.running.places import Path, Place, Site, contents_of, readable, site_of
-from elaswave.script.loop.running.recording import EXTEND, Knowledge, Record, Recording, StartValues, set_contents
+from elaswave.script.loop.running.recording import (
+    EXTEND,
+    Knowledge,
+    Record,
+    Recording,
+    StartValues,
+    is_result,
+    set_contents,
+)
 from elaswave.script.loop.running.tracing import MISSING, Trace, Unsendable, copy_of
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import ARRAYS
@@ -49,6 +57,7 @@ class RunningValues:
     def end(self) -> None:
         """Forget the pass, so that nothing of the script is kept alive."""
         self._site: Site | None = None
+        self._found: Site | None = None  # also if its batches need no record
         self._start = StartValues()
         self._alone: Recording | None = None  # of a whole pass, only to know what it has changed
         self._own = dict[int, Record | None]()  # by batch; None: every worker must compute it
@@ -64,7 +73,7 @@ class RunningValues:
         self.end()
         if self._loop.assignment.pieces > 1 or (site := self._find_site()) is None:
             return
-        self._site = site
+        self._site = self._found = site
         if (key := (site.frame.f_code.co_qualname, site.frame.f_lasti)) not in self._known:
             self._known[key] = Knowledge()
             for variable in site.body.live & site.body.stored:
@@ -72,7 +81,7 @@ class RunningValues:
         self._knowledge = self._known[key]
         self._knowledge.num_passes += 1
         self._num_thorough = THOROUGH_BATCHES * (not is_of_step or self._knowledge.num_passes.bit_count() == 1)
-        if not self._num_thorough and self._knowledge.idle_kinds == site.kinds():
+        if not self._num_thorough and self._knowledge.idle_kinds == site.kinds(self._knowledge.idle_roots):
             self._site = None
         elif len(self._loop.workers.ids) == 1:
             self._alone = Recording(
@@ -247,7 +256,10 @@ class RunningValues:
         for path, (thing, before) in self._start.contents.items():
             start = (before if type(before) is int else len(before)) if isinstance(thing, list) else 0
             found.append((path, start, thing if isinstance(thing, ARRAYS) else thing[start:] if start else [*thing]))
-        self._site = None
+        if self._found is not None and self._found.body.results:
+            derived = self._knowledge.derived_in(self._found)
+            found += [(place.path, None, place.read()) for place in derived if is_result(place.read())]
+        self._site = self._found = None
         self._own = {}
         self._all = {}
         terms = list[Any]()

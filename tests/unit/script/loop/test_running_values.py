@@ -183,13 +183,34 @@ def untraceable(batches):
     return records, text, copied, clipped.item()
 
 
-@pytest.mark.parametrize("script", [sums, timers, objects, branches, entries, untraceable])
+def derived(batches):
+    total, count, meter = 0.0, 0, Meter()
+    for value in batches:
+        total += value
+        count += 2
+        meter.update(value, 1)
+        mean = total / count
+        perplexity = math.exp(mean)
+        shown = f"{meter.avg:.9f}"
+    return perplexity, shown
+
+
+def shown_only(batches):
+    total = 0.0
+    for value in batches:
+        total += value
+        perplexity = math.exp(total)
+        assert perplexity
+    return total
+
+
+@pytest.mark.parametrize("script", [sums, derived, timers, objects, branches, entries, untraceable])
 def test_every_worker_has_the_values_of_one_process(script):
     found, _ = shared(script)
     assert repr(found) == repr(script(BATCHES))
 
 
-@pytest.mark.parametrize("script", [sums, timers])
+@pytest.mark.parametrize("script", [sums, timers, shown_only])
 def test_sums_and_lists_need_no_further_batch(script):
     assert shared(script)[1] == []
 
@@ -204,6 +225,21 @@ def test_an_attribute_needs_only_the_batches_in_which_it_is_first_seen(monkeypat
 def test_a_layer_that_may_be_compiled_counts_right_without_tracers(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch._inductor", sys.modules.get("torch._inductor"))
     assert shared(objects)[0] == objects(BATCHES)
+
+
+def test_a_loop_that_only_calls_functions_is_not_watched_until_they_may_count():
+    def is_watched(function):
+        for _ in worker:
+            function(1.0)
+        return worker.running._site is not None
+
+    worker = Worker(0)
+    assert [is_watched(_double) for _ in range(7)][-2:] == [False, False]
+    assert [is_watched(lambda _: count_call()) for _ in range(7)] == [True] * 7
+
+
+def _double(value):
+    return 2 * value
 
 
 def test_a_loop_of_temporaries_reports_nothing():
