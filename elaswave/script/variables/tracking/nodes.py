@@ -3,9 +3,11 @@
 import array
 import ctypes
 import gc
+import random
 import zlib
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from itertools import chain, islice
 from operator import is_
 from types import FrameType, FunctionType, GeneratorType, MethodType, ModuleType
@@ -405,18 +407,53 @@ class Generator(Node):
     """A random number generator."""
 
     _comparable: Any = None
+    _source: Any = None  # numpy's generator of bits, held for as long as its memory is read
+    _memory: Sequence[Any] = ()
+    _mark: Any = None
 
     @property
     def is_polled(self) -> bool:
         return True
 
     def read_entries(self, before: Any, *, is_thorough: bool) -> Any:
+        if self._memory and before is not None and self._read_mark() == self._mark:
+            return before
+        self._find_memory()
+        self._mark = self._read_mark()
         state = rng_resharding.state_of(self.thing)
         earlier, self._comparable = self._comparable, _comparable(state)
         return before if earlier == self._comparable else state
 
+    def _find_memory(self) -> None:
+        """Find the bytes that hold the state, if they are known: reading them is far faster than asking for it."""
+        thing = self.thing
+        if type(thing) is random.Random:
+            self._memory = [_fields_of(thing)]
+        elif type(thing) in (np.random.RandomState, np.random.Generator):
+            self._source = thing._bit_generator
+            self._memory = [*map(_fields_of, (thing, self._source))] * _has_state_in_fields(type(self._source))
+
+    def _read_mark(self) -> list[Any]:
+        return [*map(bytes, self._memory), getattr(self.thing, "gauss_next", None)]
+
     def write_entries(self, entries: Any, keys: Collection[Any]) -> None:
         rng_resharding.set_state(self.thing, entries)
+
+
+def _fields_of(thing: Any) -> Any:
+    """Return a view of an object's fields in C, without its reference count."""
+    size = type(thing).__basicsize__ - object.__basicsize__
+    return (ctypes.c_char * size).from_address(id(thing) + object.__basicsize__)
+
+
+@cache
+def _has_state_in_fields(kind: Any) -> bool:
+    """Return whether a class is one of numpy's generators of bits, and a draw changes the object's own memory."""
+    if not module_of(kind).startswith("numpy.random."):
+        return False
+    before = bytes(_fields_of(source := kind(0)))
+    source.random_raw()
+    return bytes(_fields_of(source)) != before
 
 
 def _comparable(state: Any) -> Any:

@@ -5,7 +5,7 @@ from array import array
 from collections import OrderedDict
 from collections.abc import Sequence
 from itertools import chain
-from operator import attrgetter
+from operator import attrgetter, is_
 from types import FunctionType
 from typing import Any
 
@@ -16,6 +16,7 @@ from elaswave.script.variables.objects import CONTAINERS, base_of, vars_of
 from elaswave.script.variables.tracking.nodes import Array, Holder, Node, Weight
 
 NODES_MAX = 1_024  # of a page; if one has changed, all are read
+FEW_PARTS = 256  # more are compared faster by their memory, which has a higher fixed cost
 SEPARATOR = (sentinel("SEPARATOR"),)  # without it, an entry could move unseen from one container to the next
 _requires_grad, _hooks = map(attrgetter, Weight.OPTIONS)
 _form = attrgetter("_version", "shape")
@@ -76,7 +77,13 @@ class Page:
     def is_unchanged(self) -> bool:
         """Whether all objects are as `sign` has found them, except for the `polled` ones."""
         parts = self._read_parts()
-        if len(parts) != len(self._ids) or not begins_with_ids(parts, self._ids):
+        if len(parts) != len(self._ids):
+            return False
+        if not (
+            begins_with_ids(parts, self._ids)
+            if len(parts) > FEW_PARTS
+            else all(map(is_, parts, self._parts, strict=True))
+        ):
             return False
         # The memory is read only if it is still the tensors' own.
         return not self._arrays or (self._read_forms() == self._forms and [*map(bytes, self._memory)] == self._bytes)

@@ -230,8 +230,9 @@ class Tracker:
                 node.is_copied = True
             node.born = self._scan
             node.content = node.read()
-        self._unlinked.append(node)
-        self._moved[node] = None
+        if type(node) is not Node:
+            self._unlinked.append(node)
+            self._moved[node] = None
 
     def _link(self) -> None:
         """Give each new or changed node its children, and make those that are missing."""
@@ -273,14 +274,18 @@ class Tracker:
         """
         released = [node for node in self._released if id(node.thing) in self.nodes]
         self._released = []
-        region = _reached_from(released, lambda node: not (node.paths and node.num_holders))
-        inner = Counter(child for node in region for child in node.children.values())
-        held = _reached_from([node for node in region if node.num_holders > inner[node]], region.__contains__)
-        for node in region - held:
+        unreachable = {node for node in released if not node.num_holders}
+        if doubtful := [node for node in released if node.num_holders and node.children and not node.paths]:
+            region = _reached_from(doubtful, lambda node: not (node.paths and node.num_holders))
+            inner = Counter(child for node in region for child in node.children.values())
+            held = _reached_from([node for node in region if node.num_holders > inner[node]], region.__contains__)
+            unreachable |= region - held
+        for node in unreachable:
             self._dropped[id(node.thing)] = self.nodes.pop(id(node.thing))
             self._keep(node, node.content, self._snapshots)
             self._release(node.children.values())
-            self._moved[node] = None
+            if type(node) is not Node:
+                self._moved[node] = None
             node.children = {}
 
     def _turn_pages(self) -> None:
