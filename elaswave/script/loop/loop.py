@@ -263,8 +263,8 @@ class Loop(CheckedLoop):
             if self.has_updated_in_step and step.number < self.data.epochs.last_step and not self.is_catching_up:
                 self.replay.note_exit()
                 self.checkpointing.keep_loop_end()
-            is_by_choice = is_left_by_choice(_frame_of_script(self.script.frames()))
-            if not is_by_choice and self.checkpointing.values_at_end is None:
+            is_by_choice = is_left_by_choice(frame := _frame_of_script(self.script.frames()))
+            if frame is not None and not is_by_choice and self.checkpointing.values_at_end is None:
                 self.checkpointing.keep_failed_step()
             ends_job = not self.member.is_in_with_block
             is_left_before_batches = (
@@ -413,6 +413,7 @@ class Loop(CheckedLoop):
     def close(self) -> None:
         """Remove the loop's hooks, free its memory and detach the replay, once the training has ended or failed."""
         self.kernels.close()
+        self.replayed.unfinished.close()
         if not self.optimizer_hooks.were_installed:
             return
         self._note_computed_step()
@@ -429,4 +430,5 @@ class Loop(CheckedLoop):
 
 def _frame_of_script(frames: Iterator[FrameType]) -> FrameType | None:
     """Return the frame whose `for` is closing the steps of a loop."""
-    return next((frame for frame in frames if not frame.f_globals["__name__"].startswith(LOOP_PACKAGES)), None)
+    modules = ((frame, frame.f_globals.get("__name__", "")) for frame in frames)
+    return next((frame for frame, module in modules if not module.startswith(LOOP_PACKAGES)), None)

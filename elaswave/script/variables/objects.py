@@ -79,7 +79,10 @@ def class_of_script(thing: Any) -> type | None:
 def frames_above(depth: int) -> Iterator[types.FrameType]:
     """Return an iterator over the frame that is `depth` calls above the caller, and then that frame's callers."""
     SCRIPT_VARIABLES.check()
-    return stack_from(sys._getframe(depth + 1))
+    try:
+        return stack_from(sys._getframe(depth + 1))
+    except ValueError:  # nobody has called a generator that Python closes at its exit
+        return iter(())
 
 
 def running_frames() -> Iterator[tuple[str, types.FrameType]]:

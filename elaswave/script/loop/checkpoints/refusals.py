@@ -97,6 +97,7 @@ class LateRefusal:
         if choose_way(standstill) is Way.END:
             return
         with _telling_failure():
+            self._unfinished.note_error(error)
             folder = self._make_run_folder()
             if isinstance(error, ElasWaveError):
                 self._save_after_refusal(folder, error)
