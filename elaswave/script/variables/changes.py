@@ -5,9 +5,11 @@ an average of the weights. What has changed since the first loop began, is the s
 sent. All else is each worker's own, such as a time or the sum of its own losses.
 """
 
+from argparse import Namespace
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from types import FrameType, FunctionType, ModuleType
+from pathlib import PurePath
+from types import FrameType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,18 +26,29 @@ from elaswave.reports.trackers import job_loggers
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
-from elaswave.script.variables.library_objects import attributes_set_by_libraries, has_variables_of_script
+from elaswave.script.variables.library_objects import (
+    Role,
+    attributes_set_by_libraries,
+    has_variables_of_script,
+    is_of_process,
+    role_of,
+)
 from elaswave.script.variables.objects import ARRAYS, FROZEN, Key, Roots
+from elaswave.script.variables.undo import belongs_to_script
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
 from elaswave.state import rng_resharding, state_copies, states
 
 NAMES_MAX = 12  # paths that one line of output names
 RECORDED_MAX = 200  # the same for an event
+HAS_STATE = "has state"
 COMPUTED = (float, np.floating, *ARRAYS, *rng_resharding.GENERATOR_TYPES, Optimizer)
 
 
 class Change(NamedTuple):
-    """A value that others have; `holder`: the path of what holds it. Without `is_sent`, `value` is None."""
+    """A value that others have; `holder`: the path of what holds it.
+
+    Without `is_sent`, `value` is `HAS_STATE` for an object that a training may need, and None for one like a file.
+    """
 
     path: str
     digest: int
@@ -55,7 +68,18 @@ def change_of(path: str, value: Value, kept: Collection[int]) -> Change:
     if not states.is_immutable(name):
         name = None  # such as a parameter: the receiver finds the entry by its position
     is_sent = sent is not UNSENDABLE
-    return Change(path, value.digest, value.holder.path, name, is_entry, is_sent, sent if is_sent else None)
+    if not is_sent:
+        sent = HAS_STATE if _has_state(value.thing, kept) else None
+    return Change(path, value.digest, value.holder.path, name, is_entry, is_sent, sent)
+
+
+def _has_state(thing: Any, kept: Collection[int]) -> bool:
+    """Return whether an object is the script's, or a library's plain one, and is no mere writer or setting."""
+    if not (belongs_to_script(thing) or role_of(type(thing)) is Role.OBJECT) or is_of_process(thing, kept):
+        return False
+    parts = objects.attributes_of(thing).values()
+    has_only_names = all(part is None or issubclass(type(part), str | PurePath) for part in parts)
+    return callable(thing) or objects.container_length(thing) > 0 or not has_only_names
 
 
 def differing_columns(survivors: Sequence[Sequence[int]], newcomers: Sequence[Sequence[int]]) -> list[int]:
@@ -109,6 +133,8 @@ class Changes:
         changed_elsewhere: paths that have changed in the workers, or the run, from which this worker has got its
             values. An object in which a number, an array or a list has changed is among them.
         lost: paths whose values a failure or a resume has cost this worker; see `losses`.
+        unmade: paths that are still None here, while the one process that has sent its values has an object with
+            state there. Only the main worker has made it, or a step that the replay has left out.
         resumed_arrays: paths of the arrays that a checkpoint has given, until a step can show which are too large.
     """
 
@@ -119,6 +145,7 @@ class Changes:
         self.skipped_paths = set[str]()
         self.changed_elsewhere = set[str]()
         self.lost = set[str]()
+        self.unmade = set[str]()
         self.resumed_arrays = set[str]()
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
@@ -316,7 +343,7 @@ class Changes:
         assigned_paths = list[str]()
         unassigned_paths = list[str]()
         warned_of = list[str]()
-        not_made = set[str]()  # such as `writer = writer or SummaryWriter()`, which only the main worker runs
+        not_made = dict[str, Any]()  # such as `writer = writer or SummaryWriter()`, which only the main worker runs
         replaced = set[str]()  # paths whose objects are others now, with all their parts
         for change in without_paths(changes, self._shifted_entries(present, changes)):
             value = _counterpart(present, change)
@@ -332,7 +359,7 @@ class Changes:
                 if self._setting is ScriptState.NAME or not _is_harmless(change, value):
                     warned_of.append(change.path)
                 if value.thing is None and not change.is_sent and witnesses <= 1:
-                    not_made.add(change.path)
+                    not_made[change.path] = change.value
         if recorder is None:
             return
         if assigned_paths or unassigned_paths:
@@ -341,7 +368,9 @@ class Changes:
             )
             recorder.emit(Variables, restored=restored, different=different)
         if sets_values:
-            self.lost.update(path for path in {*warned_of} - not_made if not _is_within_library(path, present))
+            needed = {path for path in warned_of if not _is_within_machinery(path, present)}
+            self.lost.update(needed.difference(not_made))
+            self.unmade = {path for path in needed if not_made.get(path) and present.was_at_baseline(path)}
         if warned_of:
             remedy = "if the training needs any of it, see docs/replacements.md#new-workers"
             worker_log.warning(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
@@ -412,11 +441,28 @@ def _is_harmless(change: Change, value: Value) -> bool:
     )
 
 
-def _is_within_library(path: str, present: Values) -> bool:
-    """Return whether a path leads through a library's object, whose parts may differ between processes by design."""
-    holders = (holder.thing for holder in filter(None, map(present.by_path.get, holders_of(path)[1:])))
-    plain = (*objects.CONTAINERS, FrameType, ModuleType)
-    return any(not (issubclass(type(holder), plain) or objects.class_of_script(holder)) for holder in holders)
+def _is_within_machinery(path: str, present: Values) -> bool:
+    """Return whether a value is an inner part of a framework, a loader or a logger, which differ between processes.
+
+    It isn't if the script has put it there, as in its callback. A library's plain object counts as its holder does.
+    """
+    value = present.by_path.get(path)
+    holder_paths = holders_of(path)[:0:-1]
+    for holder in filter(None, map(present.by_path.get, holder_paths)):
+        kind = type(holder.thing)
+        name = value.name if value else None
+        value = holder
+        if kind is FrameType:
+            return not has_variables_of_script(holder.thing)
+        if objects.class_of_script(holder.thing) and name not in attributes_set_by_libraries(kind):
+            return False
+        is_plain = issubclass(kind, (*objects.CONTAINERS, ModuleType, SimpleNamespace, Namespace))
+        is_plain |= bool(objects.class_of_script(holder.thing))
+        if issubclass(kind, torch.nn.Module):
+            is_plain |= name == "_modules" or not str(name).startswith("_")
+        if not (is_plain or (role_of(kind) is Role.OBJECT and not is_of_process(holder.thing, present.left_out))):
+            return True
+    return False
 
 
 def _is_longer(value: Value, length: int) -> bool:

@@ -13,8 +13,8 @@ from elaswave.communicator.group import Group
 from elaswave.config import Elasticity, ScriptState
 from elaswave.run.events import Recorder
 from elaswave.script.kept import KeptObjects, KeptValues
-from elaswave.script.variables import objects
-from elaswave.script.variables.changes import Changes
+from elaswave.script.variables import names, objects
+from elaswave.script.variables.changes import Changes, within
 from elaswave.script.variables.iterators import position_of
 from elaswave.script.variables.large_values import LargeValues
 from elaswave.script.variables.losses import Losses
@@ -421,8 +421,9 @@ class Script:
         """Rename paths that begin at a framework's object, such as a callback, to those that `Changes.compare` uses."""
         present = self.small_values(0).by_path if own_paths and self.held_by_framework else {}
         first_paths = {id(value.thing): path for path, value in reversed(present.items())}
-        names = {name: first_paths.get(id(thing), name) for name, thing in self.held_by_framework.items()}
-        return [names.get(root, root) + dot + rest for root, dot, rest in (path.partition(".") for path in own_paths)]
+        renamed = {name: first_paths.get(id(thing), name) for name, thing in self.held_by_framework.items()}
+        parts = (path.partition(".") for path in own_paths)
+        return [renamed.get(root, root) + dot + rest for root, dot, rest in parts]
 
     def stored(self, *, is_in_step: bool = False) -> Any:
         """Return the values that the script has changed since its first loop began, for a checkpoint.
@@ -440,13 +441,27 @@ class Script:
         """Set the script's values from a checkpoint, after a resumed run's replay; with `tells`, report the result."""
         self.changes.restore(stored, self.roots(), self.kept_ids(), self._recorder if tells else None)
 
+    def note_unmade(self, later_paths: Collection[str] = ()) -> None:
+        """Count the objects as lost that the replay has not made, except for those that are set later."""
+        unmade = self.changes.unmade.difference(within(self.changes.unmade, later_paths))
+        present = self.small_values(0).by_path if unmade else {}
+        self.changes.lost.update(path for path in unmade if path in present and present[path].thing is None)
+        self.changes.unmade = set()
+
     def restore_older(self, stored: Any, *, tells: bool) -> None:
         """Set the script's values from a checkpoint that has no journal."""
         if stored is None or self._is_off:
             return
-        access = migrate.Access(objects.attributes_of, objects.set_attribute, objects.set_entries)
+        access = older_access(names.Vocabulary(lambda: [reached.thing for reached in self.reachable_objects()]))
         if (lacking := migrate.restore_variables(stored, self.roots(), access)) and tells:
             self.changes.lost.update(lacking)
+
+
+def older_access(vocabulary: names.Vocabulary) -> migrate.Access:
+    """Return what a checkpoint without a journal may do to the script's objects."""
+    return migrate.Access(
+        objects.attributes_of, objects.set_attribute, objects.set_entries, vocabulary.find, names.may_be_moved
+    )
 
 
 def _may_have_unsaved_values(kept: Any) -> bool:

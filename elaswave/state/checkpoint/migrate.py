@@ -14,12 +14,10 @@ import gzip
 import json
 import pickle
 import re
-import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fractions import Fraction
 from itertools import accumulate, pairwise
-from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -335,11 +333,18 @@ OF_MODULES = ("_parameters", "_buffers", "_modules")
 
 
 class Access(NamedTuple):
-    """The functions that read and change a script's objects without running their code."""
+    """The functions that read and change a script's objects without running their code.
+
+    Attributes:
+        find: returns the class or function of a module and a name; it raises unless a file may name that.
+        may_be_moved: whether a file may put an object of the script into another place.
+    """
 
     attributes_of: Callable[[Any], Mapping[str, Any]]
     set_attribute: Callable[[Any, str, Any], object]
     set_entries: Callable[[Any, Any], object]
+    find: Callable[[str, str], Any]
+    may_be_moved: Callable[[Any], bool]
 
 
 def restore_variables(stored: Sequence[Any], roots: Mapping[str, Any], access: Access) -> list[str]:
@@ -358,7 +363,7 @@ def restore_variables(stored: Sequence[Any], roots: Mapping[str, Any], access: A
             try:
                 how, name, value = states.unpack(json.loads(text), [*tensors])
                 if (how in ("key", "items", "order")) == is_entry:
-                    value = value if how in ("state", "values") else _read(value, by_path)
+                    value = value if how in ("state", "values") else _read(value, by_path, access)
                     _put(by_path[path], how, name, value, access)
             except Exception:
                 lacking.append(path)
@@ -377,6 +382,8 @@ def _follow(roots: Mapping[str, Any], path: str, access: Access) -> Any:
         else:
             held = access.attributes_of(thing)
             thing = held[attribute or cell] if (attribute or cell) in held else getattr(thing, attribute)
+        if (attribute.startswith("__") and attribute != "__self__") or not access.may_be_moved(thing):
+            raise LookupError(path)
     return thing
 
 
@@ -386,7 +393,7 @@ def _present_or_new(
     """Return this process's object at a path if it fits `kind` and wasn't made anew; otherwise a new, empty one."""
     if kind[0] == "there":  # a module, a running function, or what is defined in one
         return _follow(roots, path, access)
-    new = _new(*kind)
+    new = _new(access, *kind)
     try:
         present = _follow(roots, path, access)
     except LookupError, AttributeError, TypeError, ValueError:
@@ -397,12 +404,7 @@ def _present_or_new(
     return present if fits and not is_renewed else new
 
 
-def _named(module: str, name: str) -> Any:
-    """Return a class or function by its name, from a module that is imported already."""
-    return attrgetter(name)(sys.modules[module])
-
-
-def _new(kind: str, *body: Any) -> Any:
+def _new(access: Access, kind: str, *body: Any) -> Any:
     """Make an empty object of a stored kind; for the kind "code", return the named class or function itself."""
     if kind in ("Tensor", "Parameter"):  # `body` has the dtype, the shape and the device
         tensor = torch.zeros(body[1], dtype=getattr(torch, body[0]), device=body[2])
@@ -411,34 +413,35 @@ def _new(kind: str, *body: Any) -> Any:
         return np.zeros(body[1], body[0])
     if kind == "deque":
         return deque(maxlen=body[0])
-    named = _named(*body)
+    for generator in rng_resharding.GENERATOR_TYPES:
+        if body == (generator.__module__, generator.__qualname__):
+            make: Any = np.random.default_rng if generator is np.random.Generator else generator
+            return make()
+    named = access.find(*body)
     if kind == "code":
         return named
     if kind == "defaultdict":
         return defaultdict(named)
-    made_by = {np.random.Generator: np.random.default_rng, np.random.RandomState: np.random.RandomState}
-    instance = made_by[named]() if named in made_by else named.__new__(named)
+    instance = named.__new__(named)
     if isinstance(instance, nn.Module):
         nn.Module.__init__(instance)
     return instance
 
 
-def _read(value: Any, by_path: Mapping[str, Any]) -> Any:
+def _read(value: Any, by_path: Mapping[str, Any], access: Access) -> Any:
     """Decode a stored value, in which references to objects are paths of `by_path`."""
     if isinstance(value, torch.Tensor):  # entries of a list that are all numbers
         return value.tolist()
     if isinstance(value, list):
-        return [_read(part, by_path) for part in value]
+        return [_read(part, by_path, access) for part in value]
     if not isinstance(value, dict):
         return value
     ((kind, body),) = value.items()
     if kind == "object":
         return by_path[body[0]]
     if kind == "tuple":  # `body` has the module and name of the class, and then the items
-        make = _named(*body[:2])
-        parts = _read(body[2], by_path)
-        return make(*parts) if hasattr(make, "_fields") else make(parts)
-    return frozenset(_read(body, by_path)) if kind == "frozenset" else _named(*body)
+        return tuple.__new__(access.find(*body[:2]), _read(body[2], by_path, access))
+    return frozenset(_read(body, by_path, access)) if kind == "frozenset" else access.find(*body)
 
 
 def _put(thing: Any, how: str, name: Any, value: Any, access: Access) -> None:

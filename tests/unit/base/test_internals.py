@@ -101,8 +101,8 @@ NOT_RELIED_ON = {
         "_core _reconstruct _utils _rebuild_tensor_v2 _get_layout _load_from_bytes _state_dict_utils "
         "_rebuild_tensor_v3 _frombuffer _internal"
     ),
-    "script/variables/tracking/nodes.py": "_frozen_import",
-    "script/variables/tracking/names.py": "_contextlib",
+    "script/variables/tracking/nodes.py": "_frozen_import _bit_generator",
+    "script/variables/names.py": "_contextlib _utils _VariableFunctions",
     "script/data/own_iteration.py": "_get_iterator",
     "launch/worker/gpu_gate.py": "_get_device_properties",
     "launch/worker/import_hooks.py": "_io",

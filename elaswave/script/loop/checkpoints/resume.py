@@ -228,3 +228,5 @@ def restore_script_state(loop: CheckedLoop) -> None:
     if of_main := inherited.get("of_main"):
         loop.script.main_values.load(of_main)
     loop.ranks.restore_variables(inherited)
+    if loop.script.changes.unmade:
+        loop.script.note_unmade({*loop.ranks.stored_paths(), *(of_main or {}).get("paths", ())})

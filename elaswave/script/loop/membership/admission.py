@@ -339,6 +339,8 @@ class Admission:
             )
             if is_resumed:
                 loop.ranks.restore_stored()
+            elif joins and loop.status.first_index:
+                loop.script.note_unmade()
         self.regroup(joining, compares_data=compares_data)
 
     def progress_of_step(self) -> list[Any]:

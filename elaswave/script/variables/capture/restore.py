@@ -7,6 +7,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Collection
 from contextlib import suppress
 from functools import lru_cache
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -14,9 +15,8 @@ import torch
 from torch import nn
 
 from elaswave.base import heap
-from elaswave.base.lazy_imports import module_named
 from elaswave.errors import ElasWaveError
-from elaswave.script.variables import objects
+from elaswave.script.variables import names, objects
 from elaswave.script.variables.capture import value_files
 from elaswave.script.variables.capture.leaves import Array
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, name_of_class
@@ -54,6 +54,7 @@ class Restoration:
         self._watch = watch
         self._device = device
         self._copies_passing_objects = copies_passing_objects
+        self._vocabulary = names.Vocabulary(lambda: {node.kind for node in watch.owners.values()})
         self._records = dict[Address, tuple[str, Record]]()
         self._unchosen = dict[Address, tuple[str, Record]]()
         self._steps = defaultdict[Address, dict[Any, None]](dict)  # those that lead to records
@@ -176,7 +177,7 @@ class Restoration:
         if kind == "value":
             return value_of(json.dumps(details[0]))
         if kind == "alias":
-            if (target := self._target(_address(details[0]))) is MISSING:
+            if (target := self._target(_address(details[0]))) is MISSING or not names.may_be_moved(target):
                 raise NotRestorableError
             return target
         data = record.data
@@ -222,7 +223,7 @@ class Restoration:
         if isinstance(present, type):  # a class can't be built from a record, and the replay has defined it
             return present
         if [*name_of_class(type(present))] != details:
-            return _new_object(_class(*details))
+            return _new_object(self._allowed(_class(*details)))
         attributes = objects.attributes_of(present)
         is_data = all(map(self._is_copied, attributes.values()))
         if self._can_overwrite(present, record) and (
@@ -234,6 +235,11 @@ class Restoration:
             objects.set_attribute(thing, name, part)
         return thing
 
+    def _allowed(self, kind: type) -> type:
+        if not self._vocabulary.allows_objects_of(kind):
+            raise NotRestorableError
+        return kind
+
     def _is_copied(self, part: Any) -> bool:
         """Return whether a value is of a kind that captures copy."""
         if is_of_library(type(part)):
@@ -243,11 +249,11 @@ class Restoration:
     def _container(self, address: Address, details: list[Any], record: Record, present: Any, *, is_reused: bool) -> Any:
         """Return a container with the recorded entries; a mutable `present` one is filled in place if `is_reused`."""
         kind = _class(details[0], details[1], present)  # the details are module, class name, and `maxlen` or factory
-        base: Any = base_of(kind)
+        base: Any = base_of(kind if kind is type(present) else self._allowed(kind))
         is_mutable = base not in FROZEN
         container = present
         if is_mutable:
-            container = present if is_reused else _new_container(kind, details[2], present)
+            container = present if is_reused else _new_container(kind, details[2], present, self._vocabulary)
             self._results[address] = container
             self._claimed.add(id(container))
         else:
@@ -338,7 +344,7 @@ def _generator(details: list[Any], data: bytes, present: Any, device: torch.devi
         generator = present or torch.Generator(device if option else "cpu")
     elif kind in (np.random.Generator, np.random.RandomState):
         state = option
-        bits = _class("numpy.random", state["bit_generator"])
+        bits = vars(np.random)[state["bit_generator"]]
         if not issubclass(bits, np.random.BitGenerator):
             raise NotRestorableError
         generator = present or kind(bits())
@@ -385,11 +391,13 @@ def _part(holder: Any, step: Any) -> Any:
     if holder is MISSING:
         return MISSING
     if type(step) is str:
-        return objects.attributes_of(holder).get(step, MISSING)
-    try:
-        return _entry(holder, _key(holder, step))
-    except IndexError, ValueError, ElasWaveError:  # such as a key of an enumeration that this process lacks
-        return MISSING
+        part = objects.attributes_of(holder).get(step, MISSING)
+    else:
+        try:
+            part = _entry(holder, _key(holder, step))
+        except IndexError, ValueError, ElasWaveError:  # such as a key of an enumeration that this process lacks
+            return MISSING
+    return MISSING if issubclass(type(part), ModuleType) else part  # the script's are roots; others lead to any code
 
 
 def _set_part(holder: Any, step: Any, value: Any) -> None:
@@ -402,7 +410,7 @@ def _set_part(holder: Any, step: Any, value: Any) -> None:
 
 
 def _class(module: str, name: str, present: Any = None) -> Any:
-    """Return the class of a module and a name, as `module_named` finds it. Raises NotRestorableError."""
+    """Return the class of a module and a name, which may be defined in a function. Raises NotRestorableError."""
     if name_of_class(type(present)) == (module, name):
         return type(present)
     if not isinstance(kind := _named(module, name), type):
@@ -411,18 +419,8 @@ def _class(module: str, name: str, present: Any = None) -> Any:
 
 
 def _named(module: str, name: str) -> Any:
-    """Return the class, or the function of the script, that has this name. Raises NotRestorableError.
-
-    A class may be defined in a function.
-    """
-    thing: Any = module_named(module)
-    for part in name.split("."):
-        thing = vars(thing).get(part) if hasattr(thing, "__dict__") else None
-    if "<locals>" in name and objects.is_of_script(module):
-        thing = _local_class(module, name)
-    if not (isinstance(thing, type) or (callable(thing) and objects.is_of_script(module))):
-        raise NotRestorableError
-    return thing
+    is_local = "<locals>" in name and objects.is_of_script(module)
+    return _local_class(module, name) if is_local else names.look_up(module, name)
 
 
 @lru_cache(maxsize=16)
@@ -445,7 +443,7 @@ def _new_object(kind: Any) -> Any:
     return thing
 
 
-def _new_container(kind: Any, option: Any, present: Any) -> Any:
+def _new_container(kind: Any, option: Any, present: Any, vocabulary: names.Vocabulary) -> Any:
     """Make an empty container of a class; `option` is a deque's `maxlen`, or the name of a defaultdict's factory.
 
     The factory of the `present` container is reused if it has that name.
@@ -455,5 +453,9 @@ def _new_container(kind: Any, option: Any, present: Any) -> Any:
         deque.__init__(container, (), option)
     elif isinstance(container, defaultdict) and option != ["", ""]:  # that name means no factory
         factory = present.default_factory if isinstance(present, defaultdict) else None
-        container.default_factory = factory if [*name_of_class(factory)] == option else _named(*option)
+        if [*name_of_class(factory)] != option:
+            factory = _named(*option)
+            if not (vocabulary.allows(factory) or vocabulary.allows_objects_of(factory)):  # it gets no arguments
+                raise NotRestorableError
+        container.default_factory = factory
     return container

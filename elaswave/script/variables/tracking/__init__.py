@@ -2,5 +2,5 @@
 
 `nodes` reads and writes one object, and `pages` compares many at once in C. The `tracker` finds what has changed, and
 keeps the earlier contents for its snapshots. `transfer` encodes the changes since the baseline, with the objects that
-are new; `names` finds their classes and functions in the process that receives them.
+are new.
 """

@@ -25,12 +25,11 @@ from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.lazy_imports import module_named
 from elaswave.errors import ElasWaveError
-from elaswave.script.variables import objects
+from elaswave.script.variables import names, objects
 from elaswave.script.variables.kinds import has_native_state
 from elaswave.script.variables.library_objects import is_of_process
 from elaswave.script.variables.objects import SIMPLE_TYPES, Key, path_of_part, readable
 from elaswave.script.variables.operands import cells_of
-from elaswave.script.variables.tracking import names
 from elaswave.script.variables.tracking.nodes import (
     CLASS,
     UNREAD,
@@ -150,7 +149,7 @@ class Encoder:
         unsure = [self._refer(node.thing) for node in snapshot.unsure if id(node.thing) in self._numbers or node.paths]
         return [[*map(tuple, patches)], unsure, lost]
 
-    def _patch(self, node: Node, content: Content, names: Collection[str], keys: Collection[Any], path: str) -> Patch:
+    def _patch(self, node: Node, content: Content, changed: Collection[str], keys: Collection[Any], path: str) -> Patch:
         """Describe these attributes and keys of an object. `path`: of the part that has led to a new one."""
 
         def refer(name: str | Key, part: Any) -> Reference:
@@ -162,9 +161,9 @@ class Encoder:
         attributes = {
             name: refer(name, part)
             for name, part in content.attributes.items()
-            if name in names and not is_mark(name, part) and not (path and name == CLASS)
+            if name in changed and not is_mark(name, part) and not (path and name == CLASS)
         }
-        removed = [name for name in names if name not in content.attributes], []
+        removed = [name for name in changed if name not in content.attributes], []
         entries = None
         self._path = path or node.path
         if content.entries is earlier.entries or not (path or node.has_other_entries):
@@ -320,6 +319,7 @@ class Decoder:
         self._device = device
         self._lacking = lacking
         self._by_path = {path: node.thing for node in tracker.nodes.values() for path in node.paths}
+        self._vocabulary = names.Vocabulary(lambda: [node.thing for node in tracker.nodes.values()])
         self._made = dict[int, Any]()
         self.restored = list[str]()
         self.lost = list[str]()
@@ -352,11 +352,15 @@ class Decoder:
         how, *arguments = self._rows[patch.target[0]]
         if how == "module" and arguments[1] and type(node) is not Holder:
             self.lost.append(f"{arguments[0]}:")
-        values = {name: self._get(part) for name, part in patch.attributes.items()}
+        values = {name: self._get_variable(name, part) for name, part in patch.attributes.items()}
         variables = vars(node.thing) if type(node.thing) is ModuleType else {}
         for name, part in patch.attributes.items():
             is_lazy = type(values[name]) is Lacking and type(variables.get(name)) is LazyImportType
-            if self._is_own(patch, part) or is_lazy or (type(node.thing) is partial and name in vars(partial)):
+            if (
+                self._is_own(patch, part, values[name])
+                or is_lazy
+                or (type(node.thing) is partial and name in vars(partial))
+            ):
                 del values[name]
         if type(values.get(CLASS)) is Lacking:
             raise TypeError("the class is missing")
@@ -370,19 +374,21 @@ class Decoder:
             return
         if type(node) is Holder and type(entries) is dict:
             items = {self._get(key): self._get(part[0]) if part else None for key, *part in entries["items"]}
-            keys.update(self._get(key) for key, *part in entries["items"] if part and not self._is_own(patch, part[0]))
+            changed = ((self._get(key), *part) for key, *part in entries["items"] if part)
+            keys.update(key for key, part in changed if not self._is_own(patch, part, items[key]))
             entries = Entries(items, len(items))
         elif type(node) is Holder:
             entries = Entries([*map(self._get, entries)], len(entries))
         self._tracker.write_entries(node, entries, keys)
         self.restored += [node.path] * bool(node.paths)
 
-    def _is_own(self, patch: Patch, reference: Reference) -> bool:
-        """Return whether this process keeps its own value in place of an object that it lacks."""
-        if type(reference) is not list or type(thing := self._get(reference)) not in (Lacking, type(None)):
+    def _is_own(self, patch: Patch, reference: Reference, thing: Any) -> bool:
+        """Return whether this process keeps its own value in place of the `thing` that it has got for a reference."""
+        if type(reference) is not list or type(thing) not in (Lacking, type(None)):
             return False
-        is_of_baseline = self._rows[patch.target[0]][0] in ("path", "module")
-        return thing is None or (is_of_baseline and self._rows[reference[0]][0] in ("own", "module"))
+        how, *arguments = self._rows[reference[0]]
+        is_of_process = how == "own" or (how == "module" and module_named(arguments[0]) is None)
+        return thing is None or (is_of_process and self._rows[patch.target[0]][0] in ("path", "module"))
 
     def _path_of(self, number: int) -> str:
         return self._origins[bisect_right(self._origins, number, key=itemgetter(0)) - 1][1]
@@ -400,16 +406,35 @@ class Decoder:
                 self._made[number] = self._lacking(readable(self._path_of(number)))
         return self._made[number]
 
+    def _get_variable(self, name: str, reference: Reference) -> Any:
+        """Return the value of a variable or attribute. It may be a module of Python, if the script imports that."""
+        match self._rows[reference[0]] if type(reference) is list else ():
+            case "module", module, _ if not names.may_be_moved(found := module_named(module)):
+                return found if self._vocabulary.is_import(name, found) else self._get(reference)
+        return self._get(reference)
+
+    def _get_class(self, reference: Reference) -> type:
+        """Return the class of a new object, which need not be one that a variable may hold."""
+        how, *arguments = self._rows[reference[0]]
+        kind = names.look_up(*arguments) if how == "name" else self._at_paths(*arguments)
+        if not self._vocabulary.allows_objects_of(kind):
+            raise LookupError(kind)
+        return kind
+
+    def _at_paths(self, paths: Iterable[str], name: str) -> Any:
+        """Return the first object of the baseline at these paths whose class has this name."""
+        return next(self._by_path[path] for path in paths if type(self._by_path.get(path)).__name__ == name)
+
     def _make(self, how: str, *arguments: Any) -> Any:
         """Find or make the object of a row; raise an exception if that is impossible."""
         match how, *arguments:
             case "value", value:
                 return value
-            case "path", paths, name:
-                return next(self._by_path[path] for path in paths if type(self._by_path.get(path)).__name__ == name)
-            case "name", module, name if (found := names.find(module, name)) is not None:
+            case "path", paths, name if names.may_be_moved(found := self._at_paths(paths, name)):
                 return found
-            case "module", name, _ if (module := module_named(name)) is not None:
+            case "name", module, name:
+                return self._vocabulary.find(module, name)
+            case "module", name, _ if self._vocabulary.allows(module := module_named(name)):
                 if objects.is_of_script(name):
                     self._tracker.add_roots({f"{name}:": module})
                 return module
@@ -419,9 +444,11 @@ class Decoder:
                 return torch.Generator(self._device if is_on_device else "cpu")
             case "generator", name, _:
                 return GENERATORS[name]() if name in GENERATORS else np.random.Generator(BIT_GENERATORS[name]())
-            case "function", code, *parts if (found := names.find_code(*code)) is not None:
-                return FunctionType(*found, *self._get_all(parts))
-            case "member" | "method" | "weak" | "cell" | "slice" | "object", *parts:
+            case "function", code, *parts:
+                return FunctionType(*self._vocabulary.find_code(*code), *self._get_all(parts))
+            case "object", kind, *parts:
+                return _make_object(self._get_class(kind), *self._get_all(parts))
+            case "member" | "method" | "weak" | "cell" | "slice", *parts:
                 return _make_of(how, self._get_all(parts))
         raise LookupError(how)
 
@@ -442,8 +469,6 @@ def _make_of(how: str, parts: Sequence[Any]) -> Any:
             return kind(value)
         case "cell", holder, name:
             return _cells_of(holder)[name]
-        case "object", kind, *arguments:
-            return _make_object(kind, *arguments)
     return {"method": MethodType, "weak": weakref.ref, "cell": CellType, "slice": slice}[how](*parts)
 
 

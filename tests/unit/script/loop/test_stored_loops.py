@@ -1,10 +1,14 @@
 """Checkpoints of loops of one's own: which training they belong to, and what can be done with them."""
 
+import _thread
 import json
+import operator
 import os
 import signal
 import sys
+import threading
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,7 +28,8 @@ from elaswave.errors import ConfigError, NumericsError
 from elaswave.job import connect_job
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.kept import KeptObjects
-from elaswave.script.variables import objects
+from elaswave.script.variables.names import Vocabulary
+from elaswave.script.variables.script import older_access
 from elaswave.state import states
 from elaswave.state.checkpoint import migrate
 
@@ -210,6 +215,44 @@ def test_a_resumed_run_knows_what_the_script_has_changed(tmp_path: Path):
     assert train(*words) == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.parametrize("kind", ["of all", "of the main worker", "a file", "a writer"])
+def test_an_object_that_a_skipped_epoch_has_made_stops_the_resumed_run_if_it_has_state(kind, tmp_path: Path):
+    def run(*words: str) -> Any:
+        model, made = nn.Linear(1, 1), None
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with ew.join(ew.load_config(None, ["--run.progress=false", *words])) as job:
+            job.keep(model, optimizer)
+            for epoch in range(job.resume_epoch(), 4):
+                for step in job.steps(DataLoader(torch.ones(2, 1))):
+                    for x in step:
+                        model(x).square().mean().backward()
+                    optimizer.step()
+                    if step.number == 1 and (kind != "of the main worker" or job.is_main):
+                        others = {"a file": sys.stdin, "a writer": SimpleNamespace(path="log.txt")}
+                        made = others.get(kind, SimpleNamespace(epoch=epoch))
+            return made if job.is_main else None
+
+    run(f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=5")
+    resume = f"--checkpoint.resume={tmp_path}/step-00000005"
+    if kind.startswith("of"):
+        with pytest.raises(ConfigError, match=r"has cost the true \S*made"):
+            run(resume)
+    else:
+        assert run(resume) is None
+
+
+def test_a_loop_that_is_still_open_at_the_exit_closes_in_silence(monkeypatch):
+    model, errors, is_closed = nn.Linear(1, 1), [], threading.Event()
+    monkeypatch.setattr(sys, "unraisablehook", errors.append)
+    with suppress(ValueError), ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
+        job.keep(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        next(steps := job.steps(DataLoader(torch.ones(2, 1))))
+        raise ValueError
+    # As at the exit, no frame of Python lies above the loop.
+    _thread.start_new_thread(list, (map(operator.call, [steps._steps.close, is_closed.set]),))
+    assert (is_closed.wait(10), errors) == (True, [])
+
+
 def test_without_a_replay_a_resumed_run_has_the_group_that_its_optimizer_got_later(tmp_path: Path):
     def weights_after(*words: str) -> list[float]:
         torch.manual_seed(0)
@@ -243,9 +286,8 @@ def test_a_checkpoint_without_a_journal_makes_the_objects_that_the_script_lacks(
     variables = parts(*(["attribute", name, {"object": [f"script.{name}"]}] for name in made))
     listing = [(f"script.{name}", kind, False, parts(change)) for name, (kind, change) in made.items()]
     script = SimpleNamespace()
-    access = migrate.Access(objects.attributes_of, objects.set_attribute, objects.set_entries)
     stored = [[("script", ["there"], False, variables), *listing], []]
-    assert not migrate.restore_variables(stored, {"script": script}, access)
+    assert not migrate.restore_variables(stored, {"script": script}, older_access(Vocabulary()))
     assert script.sums.tolist() == [1, 1]
     assert script.sums.dtype == torch.float64
     assert script.counts.tolist() == [3, 3]
@@ -255,6 +297,24 @@ def test_a_checkpoint_without_a_journal_makes_the_objects_that_the_script_lacks(
     assert script.seen["b"] == []
     assert script.head(7) == 7
     assert script.head.training is False
+
+
+@pytest.mark.parametrize(
+    ("path", "kind", "value"),
+    [
+        ("other", ["deque", 1], {"code": ["os", "getpid"]}),
+        ("other", ["deque", 1], {"tuple": ["builtins", "sorted", [1]]}),
+        ("other", ["code", "os", "getpid"], {"object": ["other"]}),
+        ("script.os.getpid", ["there"], {"object": ["script.os.getpid"]}),
+        ("script.train.__globals__", ["there"], {"object": ["script.train.__globals__"]}),
+    ],
+)
+def test_a_checkpoint_without_a_journal_cannot_name_a_function_of_python(path, kind, value):
+    part = json.dumps(states.pack(["attribute", "hook", value], [])), []
+    script = SimpleNamespace(os=os, train=train, hook=None)
+    stored = [[("script", ["there"], False, [part]), (path, kind, False, [])], []]
+    assert "script" in migrate.restore_variables(stored, {"script": script}, older_access(Vocabulary()))
+    assert script.hook is None
 
 
 @pytest.mark.parametrize(

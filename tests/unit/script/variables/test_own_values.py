@@ -2,6 +2,7 @@
 
 import gc
 import json
+import os
 import random
 import re
 import sys
@@ -11,6 +12,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
@@ -75,6 +77,26 @@ class Rank:
     def replace(self, rank):
         assert self.values.restore(rank.held, CPU) == []
         return self.script
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        ["alias", ["", "os", "getpid"]],
+        ["alias", ["", "getpid"]],
+        ["container", "collections", "defaultdict", [__name__, "json.loads"]],
+        ["container", "collections", "defaultdict", ["argparse", "FileType"]],
+        ["object", "timeit", "Timer"],
+    ],
+    ids=str,
+)
+def test_a_record_can_name_only_what_the_script_refers_to(head):
+    import_module("timeit")
+    rank, replacement = (Rank(os=os, getpid=os.getpid, hook=None) for _ in range(2))
+    rank.script.hook = []
+    rank.send()
+    rank.held.records["hook"].head = json.dumps(head)
+    assert (replacement.values.restore(rank.held, CPU), replacement.script.hook) == (["hook"], None)
 
 
 def described(thing, numbers):

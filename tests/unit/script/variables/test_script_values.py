@@ -18,8 +18,9 @@ from types import ModuleType, SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from support.library import Meter
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 from elaswave.config import Elasticity, ScriptState
 from elaswave.errors import ConfigError
@@ -273,6 +274,25 @@ def test_what_a_library_keeps_in_an_object_of_a_subclass_is_not_named(capsys):
     after_replay(lambda: SimpleNamespace(encoder=Encoder()), compute, events=events)
     assert [event["different"] for event in events] == [["encoder.indent", "encoder.best"]]
     assert "keeps its own encoder.best, which differ" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("make", "is_lost"),
+    [
+        (lambda best: SimpleNamespace(best=best), True),
+        (lambda best: Meter(recent=[best]), True),
+        (lambda best: DataLoader([Record([best])]), True),
+        (lambda best: DataLoader([best]), False),
+    ],
+    ids=["namespace", "a library's meter", "the script's object in machinery", "machinery"],
+)
+def test_what_is_not_sent_is_lost_unless_it_is_a_part_of_machinery(make, is_lost):
+    survivor, newcomer = SimpleNamespace(holder=make(Record(1))), SimpleNamespace(holder=make(0))
+    of_survivor, of_newcomer = Changes(ScriptState.SHARE), Changes(ScriptState.SHARE)
+    for changes in of_survivor, of_newcomer:
+        changes.begin({"": newcomer}, ())
+    of_newcomer.restore(sent(of_survivor.stored({"": survivor}, ())), {"": newcomer}, (), Recorder(()))
+    assert bool(of_newcomer.lost) == is_lost
 
 
 def test_a_list_that_skipped_steps_have_left_shorter_keeps_its_new_entries():

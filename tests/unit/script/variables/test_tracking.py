@@ -13,14 +13,16 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU
-from elaswave.script.variables.tracking import names, nodes, tracker, transfer
+from elaswave.script.variables import names, objects
+from elaswave.script.variables.tracking import nodes, tracker, transfer
 from elaswave.script.variables.tracking.tracker import DATA, Tracker
 from elaswave.script.variables.tracking.transfer import Decoder, Lacking
 from elaswave.state.checkpoint import saved_values
 
 SETUP = """
 import collections, copy, dataclasses, decimal, enum, fractions, functools, math, pathlib, random, types, typing
-import numpy as np, torch
+import numpy as np, torch, library
+from os import getpid
 from torch import nn
 from torch.optim import lr_scheduler, swa_utils
 from torch.utils.data import Subset, TensorDataset
@@ -63,15 +65,34 @@ table, order, todo, done = dict.fromkeys(range(2000), 0), {"a": 1, "b": 2}, [0.5
 samples = [{"label": 0} for _ in range(2000)]
 large, counts, numbers = torch.zeros(1 << 12), np.zeros(1 << 12), iter(range(9))
 """
+LIBRARY = """
+import functools
+
+class Meter:
+    def add(self): return 1
+    def read_file(self): return 2
+
+class Result: pass
+
+def _rate(factor, step): return factor * step
+def schedule(factor): return functools.partial(_rate, factor)
+def scaled_by(factor): return lambda x: factor * x
+def measure(): return Result()
+def load(): return lambda: 3
+"""
 
 
 class Script:
     """A process that has run `SETUP`, and has compiled a body."""
 
     def __init__(self, monkeypatch, body=""):
+        for name in ("library", "unused_library"):
+            monkeypatch.setitem(sys.modules, name, library := ModuleType(name))
+            exec(LIBRARY, vars(library))
         self.module = ModuleType("tracked_script")
         self.module.__file__ = __file__
         monkeypatch.setitem(sys.modules, "tracked_script", self.module)
+        objects._names_of_modules.cache_clear()
         self.run(SETUP + f"def body():\n    global held\n    {body or 'pass'}\n")
         weights = [*self.module.net.parameters()]
         self.tracker = Tracker(
@@ -93,8 +114,7 @@ class Script:
         return self.tracker.snapshot()
 
     def saved(self, *snapshots):
-        saved_values.saver(transfer.encode(self.tracker, snapshots))(file := io.BytesIO())
-        return saved_values.restored(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
+        return through_file(transfer.encode(self.tracker, snapshots))
 
     def load(self, saved):
         def refuse(path):
@@ -102,6 +122,11 @@ class Script:
 
         self.decoder = Decoder(self.tracker, saved, CPU, lambda path: Lacking(partial(refuse, path)))
         return [(self.decoder.apply(changes), self.step("pass"))[1] for changes in saved["changes"]]
+
+
+def through_file(values):
+    saved_values.saver(values)(file := io.BytesIO())
+    return saved_values.restored(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
 
 
 CHANGES = {
@@ -154,6 +179,14 @@ CHANGES = {
         "held = scaled_by(3), functools.partial(max, 5), net[0].forward, torch.tanh",
         "held and (held[0](2), held[1](2), held[2](x).tolist(), held[3])",
     ),
+    "a library's": (
+        "held = library.schedule(2), library.scaled_by(3), library.Meter().add, library.measure(), library, np",
+        "held and (held[0](2), held[1](2), held[2](), type(held[3]).__name__, held[4].__name__, held[5].__name__)",
+    ),
+    "imports": (
+        "global text; import json as text; from library import Meter as Kind; held = Kind",
+        "held and (held.__name__, text.dumps(1))",
+    ),
     "generators": (
         "held = random.Random(1), np.random.default_rng(1), torch.Generator().manual_seed(1)",
         "held and (held[0].random(), held[1].random(), torch.rand(1, generator=held[2]).item())",
@@ -188,6 +221,23 @@ def test_a_change_is_set_back_and_reaches_another_process(body, shown, monkeypat
     third = Script(monkeypatch, body)
     third.load(saved_again)
     assert third[shown] == changed
+
+
+@pytest.mark.parametrize(
+    ("make", "draw"),
+    [
+        ("random.Random(0)", "gauss()"),
+        ("np.random.RandomState(0)", "normal()"),
+        *((f"np.random.Generator(np.random.{name}(0))", "random(dtype='f4')") for name in transfer.BIT_GENERATORS),
+    ],
+)
+def test_each_draw_is_seen_also_one_from_a_generator_s_cache(make, draw, monkeypatch):
+    script = Script(monkeypatch)
+    script.step(f"held = {make}")
+    snapshots = [script.step(f"history.append(held.{draw})") for _ in range(4)]
+    for snapshot, expected in zip(snapshots, script["history[1:]"], strict=False):
+        script.tracker.put_back(snapshot)
+        assert script[f"held.{draw}"] == expected
 
 
 def test_a_closure_shares_its_variable_with_the_running_function(monkeypatch):
@@ -276,20 +326,35 @@ def test_what_cannot_be_carried_counts_only_where_it_is_needed(monkeypatch, tmp_
         ["name", "os", "system"],
         ["name", "builtins", "eval"],
         ["name", "torch", "load"],
+        ["name", "torch", "from_file"],
+        ["name", "torch", "import_ir_module"],
         ["name", "torch.nn.modules.module", "warnings.warn"],
+        ["name", "torch.utils.data.datapipes.utils.decoder", "basichandlers"],
         ["name", "subprocess", "Popen"],
+        ["name", "tracked_script", "getpid"],
+        ["name", "library", "load"],
+        ["name", "library", "Result"],
+        ["name", "library", "Meter.read_file"],
+        ["name", "unused_library", "Meter"],
+        ["path", ["getpid"], "builtin_function_or_method"],
+        ["path", ["pathlib"], "module"],
+        ["module", "os", False],
+        ["module", "unused_library", False],
+        ["object", [2]],
         ["function", names.name_of_code(os.makedirs), "f", None, None, None],
+        ["function", "library.load"],
+        ["function", "library.load()"],
+        ["function", "library.Meter.read_file"],
     ],
+    ids=lambda row: " ".join(map(str, row[:3])) if type(row[1]) is str else row[0],
 )
-def test_another_process_cannot_name_what_runs_programs(row, monkeypatch):
-    script = Script(monkeypatch)
-    script.load(
-        {
-            "origins": [(0, "held")],
-            "rows": [["path", [""], "module"], row],
-            "changes": [[[([0], {"held": [1]}, None, ([], []))], [], []]],
-        }
-    )
+def test_a_stored_file_can_name_only_what_the_script_refers_to(row, monkeypatch):
+    script = Script(monkeypatch, "library.Meter().add(), library.measure()")
+    if row[0] == "function" and len(row) == 2:
+        row = ["function", names.name_of_code(script[row[1]]), "f", None, None, None]
+    rows = [["path", [""], "module"], row, ["name", "unused_library", "Meter"]]
+    changes = [[[([0], {"held": [1]}, None, ([], []))], [], []]]
+    script.load(through_file({"origins": [(0, "held")], "rows": rows, "changes": changes}))
     assert type(script["held"]) is Lacking
 
 
