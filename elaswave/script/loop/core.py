@@ -153,7 +153,7 @@ class LoopCore:
         is_needed = runs_ahead or self.ranks.advances_iterators or not self.ranks.are_own
         is_pending = is_needed and not self.gradients.is_determinism_checked
         shares_batches = len(self.workers.ids) > 1 or (self.status.kind.is_of_framework and self.ranks.lack_workers)
-        return is_pending and shares_batches and self.are_kernels_exact
+        return is_pending and shares_batches and (self.are_kernels_exact or self.gradients.probes_injection)
 
     @property
     def are_kernels_exact(self) -> bool:

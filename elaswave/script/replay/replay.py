@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Protocol
 
 from elaswave.config import ScriptState
 from elaswave.core.member import Member
+from elaswave.core.wrong_results import note_left_out
 from elaswave.errors import Differs
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, successor
@@ -215,9 +216,8 @@ class Replay:
         this_worker.is_replaying = not self._workers.has_state
         write_sandbox.file_history.begin_training(self._training_index)
         if not self._as_successor.has_taken_over:  # from then on its loggers' threads write for real
-            write_sandbox.tighten(
-                arrival.job_paths(), may_create=successor.setup.is_running and successor.setup.is_of_main
-            )
+            may_create = successor.setup.is_running and successor.setup.is_of_main
+            write_sandbox.tighten(arrival.job_paths(), may_create=may_create, on_wrong_result=note_left_out)
 
     def end(self) -> None:
         """End the replay and leave the write sandbox, as this process has the state and is where the others are."""

@@ -7,6 +7,8 @@ The checkpoint has the variables from the midst of that step, and the replay sho
   as it was at the update, keeps the replay's value, and a scheduler makes up its steps. What they derive from the model
   is worthless in a replay, and counts as lost. So do the arrays that the skipped lines write to, such as an average,
   and the numbers that they compare with such a result, such as the best loss.
+
+Under a framework, each rank's variables are from its last backward pass. They only get what the replay has got right.
 """
 
 import re
@@ -68,20 +70,26 @@ class UnfinishedStep:
         self._at_error = dict[str, tuple[Any, Any]]()  # the arrays before the first skipped line, with their marks
         self._unknown = set[str]()  # the skipped lines may have changed them, and no replay tells how
         self._temporaries = set[str]()
+        self._replayed = list[Any]()  # the replay's true values, which those of a rank may overwrite
         self._schedulers = dict[str, tuple[Any, int]]()  # each with the `last_epoch` that the step ends with
 
     def note_error(self, error: BaseException) -> None:
         self._rest = lines_after(error)
 
     def store(self, step: int, *, has_updated: bool) -> bool:
-        """Note the open step for the checkpoint that an error calls for; return False if no replay can complete it."""
+        """Note the open step for the checkpoint that an error calls for; return whether a replay will complete it."""
         loop = self._loop
-        if loop.status.kind.driver is not Driver.JOB_STEPS or not loop.replay.is_recorded:
+        driver = loop.status.kind.driver
+        # A framework's own loop goes on with evaluations and saves, so it is replayed only for a scheduler's sake.
+        counts = zip(self._kept_schedulers(), self._epochs, strict=False)
+        may_lag = any(kept.last_epoch == at_update for kept, at_update in counts)
+        is_needed = driver is Driver.JOB_STEPS or (has_updated and (may_lag or driver is Driver.PREPARED_LOADER))
+        if not (is_needed and loop.replay.is_recorded):
             return False
         self.stored = Interruption(step, has_updated, self._epochs, self._rest)
         if has_updated:
             loop.replay.store_open_step()
-        return True
+        return driver is Driver.JOB_STEPS
 
     def _kept_schedulers(self) -> list[Any]:
         return [*filter(_is_scheduler, self._loop.kept.objects)]
@@ -98,7 +106,8 @@ class UnfinishedStep:
             self._at_update = self._digests()
             loop.replay.numbers.on_guess = self._note_guess
             self.close()
-            self._lines = SkippedLines(self.stored.rest, self._note_skipped_line)
+            if loop.status.kind.driver is Driver.JOB_STEPS:
+                self._lines = SkippedLines(self.stored.rest, self._note_skipped_line)
 
     def _note_guess(self) -> None:
         self._at_guess = self._at_guess or self._digests()
@@ -181,6 +190,8 @@ class UnfinishedStep:
             return values
         changes = [*map(Change._make, values)]
         replayed = self._made_up(changes) if self.stored.has_updated else self._counters(changes)
+        if self._loop.ranks.are_several:
+            self._replayed = [change for change in self._loop.script.stored() or () if change[0] in replayed]
         holders = {holder for path in replayed for holder in holders_of(path)}  # their other parts are stored apart
         return [change for change in values if change[0] not in holders]
 
@@ -197,13 +208,16 @@ class UnfinishedStep:
         stored = self._at_update | {change.path: change.digest for change in changes}
         missed = [path for path in self._changed if stored.get(path) == self._at_update.get(path)]
         lost = self._unknown.union(path for path in missed if not self._changed[path])
-        self._loop.script.changes.lost.update(
-            path for path in lost if not within([FUNCTION.sub("", path)], self._temporaries)
-        )
+        if self._loop.status.kind.driver is Driver.JOB_STEPS:  # only there are the temporaries known
+            needed = (path for path in lost if not within([FUNCTION.sub("", path)], self._temporaries))
+            self._loop.script.changes.lost.update(needed)
         return [*filter(self._changed.__getitem__, missed)]
 
-    def step_schedulers(self) -> None:
-        """Let each scheduler make the steps that the error has kept from it, once it has the checkpoint's state."""
+    def make_up(self) -> None:
+        """Give a rank's variables and the schedulers what the error has kept from them, once they are restored."""
+        present = self._digests() if self._replayed else {}
+        if lagging := [change for change in self._replayed if present.get(change[0]) == self._at_update.get(change[0])]:
+            self._loop.script.restore(lagging, tells=False)
         for path, (scheduler, last_epoch) in self._schedulers.items():
             if not isinstance(scheduler, ReduceLROnPlateau):
                 for _ in range(last_epoch - scheduler.last_epoch):

@@ -223,10 +223,10 @@ def restore_script_state(loop: CheckedLoop) -> None:
     if values := loop.replayed.unfinished.values_to_restore(inherited.get("values") or ()):
         with loop.engine.restoring_variables():
             loop.script.restore(values, tells=loop.is_main)
-    loop.replayed.unfinished.step_schedulers()
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
     if of_main := inherited.get("of_main"):
         loop.script.main_values.load(of_main)
     loop.ranks.restore_variables(inherited)
     if loop.script.changes.unmade:
         loop.script.note_unmade({*loop.ranks.stored_paths(), *(of_main or {}).get("paths", ())})
+    loop.replayed.unfinished.make_up()

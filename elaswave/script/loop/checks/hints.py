@@ -38,21 +38,21 @@ class Hints:
         self._script = script
         self._status = status
         self.notices = Notices()  # of this worker; also for topics that the main one may not come across
-        self._is_for_script = True
+        self.is_for_script = True
 
     def begin_loop(self) -> None:
         """Find out whether the script calls `job.steps` itself, or an adapter does so for it."""
         modules = (frame.f_globals.get("__name__", "") for frame in self._script.frames())
         caller = next((module for module in modules if not module.startswith((*LOOP_PACKAGES, "elaswave.job"))), "")
-        self._is_for_script = not caller.startswith("elaswave.")
+        self.is_for_script = not caller.startswith("elaswave.")
 
     def is_due(self, topic: str) -> bool:
         """Return whether `tell` would warn of this topic, so that a caller can skip a costly check otherwise."""
-        return self._is_for_script and self.notices.is_due(topic) and self._status.is_main
+        return self.is_for_script and self.notices.is_due(topic) and self._status.is_main
 
     def tell(self, topic: str, text: str) -> None:
         """Warn once of a topic, if the script calls `job.steps` itself."""
-        if self._is_for_script:
+        if self.is_for_script:
             self.tell_any_script(topic, text)
 
     def tell_any_script(self, topic: str, text: str) -> None:
@@ -81,7 +81,7 @@ class Hints:
         if self.expects_own_buffers and ranks > 1:
             refuse(BUFFERS_OF_FIRST, map(name_of, (*refs, *buffers.moved_statistics)), may_lose)
         if num_batches > ranks:
-            loss = ONE_OF_SEVERAL if self._is_for_script else ONE_OF_ACCUMULATED
+            loss = ONE_OF_SEVERAL if self.is_for_script else ONE_OF_ACCUMULATED
             refuse(loss, map(name_of, refs), may_lose)
 
     def finds_nonfinite(self, step: int) -> bool:

@@ -177,6 +177,11 @@ class Gradients:
 
     # -- the check that a batch repeats its bits -------------------------------------------------------------------
 
+    @property
+    def probes_injection(self) -> bool:
+        """Whether the check looks for injected gradients instead, which needs no reproducible kernels."""
+        return False
+
     def record_flow(self, place_in_script: Callable[[], str]) -> AbstractContextManager[None] | None:
         """Return a context that records torch's operations, to explain why a batch computed twice gives two results.
 

@@ -12,7 +12,7 @@ import torch
 
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals, unmark_denormals
-from elaswave.errors import ConfigError, NotElastic
+from elaswave.errors import ConfigError, Differs, NotElastic
 from elaswave.launch import write_sandbox
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker import successor
@@ -223,6 +223,9 @@ class LoopEntry:
         loop = self._loop
         after = loop.data.request.after
         last_done = position["step"] + after if position else -after or None
+        knows_place = last_done is not None or loop.status.index or loop.data.request.first_epoch
+        if not knows_place and (path := write_sandbox.file_history.read_from_present()):
+            raise Differs(f"has opened {path}, which this job has written, and may leave out epochs of the others")
         if not (yield from loop.replayed.offer_steps(last_done, offer)):
             return False
         if loop.workers.loop_index > loop.status.index:  # the checkpoint of a later loop, without a journal

@@ -131,7 +131,8 @@ class RunningValues:
         """Check the records of a batch that was computed twice: only the running values may have told them apart."""
         if first is not None and second is not None and _outline(first) == _outline(second):
             have_other_constants = _constants(first) != _constants(second)
-            self._knowledge.is_opaque = have_other_constants and not (self._loop.gradients.is_noisy or has_noise())
+            is_exact = self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
+            self._knowledge.is_opaque = have_other_constants and is_exact and not has_noise()
 
     # -- after the batches -------------------------------------------------------------------------------------
 

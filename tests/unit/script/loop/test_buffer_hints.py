@@ -26,7 +26,7 @@ from elaswave.script.loop.checks.hints import Hints
 def test_the_buffers_of_two_ranks(changes, broadcasts, batches, may_lose, told):
     model = nn.BatchNorm1d(1)
     hints = Hints(mock.Mock(name_of_buffer=lambda ref: ref[1]), mock.Mock(may_lose=may_lose), mock.Mock())
-    vars(hints).update(expects_own_buffers=not broadcasts, _is_for_script=False)
+    vars(hints).update(expects_own_buffers=not broadcasts, is_for_script=False)
     buffers = Buffers([model], [], {})
     if changes:
         setattr(buffers, changes, [(model, "queue")])
