@@ -36,8 +36,8 @@ class ShardedTraining(ShardedCore):
         self.snapshot_overlap = SnapshotOverlap(self, collectives, shards, self.unsharded_tensors)
         self.optimizer_recheck = OptimizerRecheck(self, collectives, shards)
         self.unsharded_steps = registered.unsharded_steps = UnshardedSteps(self, collectives, self.optimizer_recheck)
-        self.loss_weighting = LossWeighting(self, collectives)
         self.gradients = ShardedGradients(self, collectives, shards, self.batch_weight)
+        self.loss_weighting = LossWeighting(self, collectives, self.gradients)
         self.script_tensors = ScriptTensors(self, shards)
         self.unregistered = UnregisteredTensors(
             registered, lambda: self.loop.status.is_in_step and self.can_communicate

@@ -109,10 +109,13 @@ def test_a_loss_that_injects_its_gradient_is_refused_before_the_first_step(job: 
     assert not STEP.findall(job.output(agent))
 
 
-def test_a_job_says_when_it_cannot_check_for_injected_gradients(job: TrainJob):
-    agent = start(job, 2, "--training.numerics=fast", **Layout(ep=2).environment | pretended.environment())
-    bits(job, agent)
-    assert job.output(agent).count("injects its own gradient") == 1, job.story()
+@pytest.mark.parametrize("injects", [True, pytest.param(False, marks=slow)])
+def test_kernels_that_do_not_repeat_their_bits_hide_no_injected_gradient(injects: bool, job: TrainJob):
+    variables = Layout(ep=2).environment | pretended.environment() | ({"INJECTS": "1"} if injects else {})
+    agent = start(job, 2, "--training.numerics=fast", **variables)
+    assert (job.ended(agent) != 0) == injects, job.story()
+    assert ("injects its own gradient" in job.output(agent)) == injects, job.story()
+    assert bool(STEP.findall(job.output(agent))) != injects
 
 
 @slow

@@ -1,8 +1,10 @@
 """The gradient sums of a sharded model, and the digests by which its batches are compared."""
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import cast
 
+import torch
 from torch import nn
 
 from elaswave.base.device_copies import PendingRead
@@ -26,7 +28,11 @@ INJECTED = (
 
 
 class ShardedGradients(Gradients):
-    """The gradient sums of a job that has both plain and sharded parameters."""
+    """The gradient sums of a job that has both plain and sharded parameters.
+
+    Attributes:
+        are_injected: a backward pass from a loss of 0 has left gradients; see `loss_weighting`.
+    """
 
     def __init__(
         self,
@@ -43,6 +49,8 @@ class ShardedGradients(Gradients):
         self._engine = engine
         # digests of the sums after each of the determinism check's two computations
         self._determinism_digests = list[Digests]()
+        self.are_injected = False
+        self._probed = list[torch.Tensor]()  # for each unit of such a pass, whether it has got a gradient
         self.sharded_sums: ShardedSums | None = None
         self._num_elements = 0  # elements of all trained parameters
         self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # the cache of `_axes_with_direct_sends`
@@ -154,12 +162,48 @@ class ShardedGradients(Gradients):
         self._determinism_digests = []
         self._first_digests = None
         self._second_digests = None
+        self._probed = []
+
+    @property
+    def probes_injection(self) -> bool:
+        """Whether a determinism check looks for injected gradients instead, as the bits wouldn't tell of them.
+
+        After noise in exact kernels, the checks of steps 4, 16, 64 and so on still look for carried state.
+        """
+        loop = self._engine.loop
+        step = loop.member.step + 1
+        seeks_state = step.bit_count() == 1 and step.bit_length() % 2 == 1
+        lacks_bits = not loop.are_kernels_exact or (self.is_noisy and not seeks_state)
+        return lacks_bits and self._engine.grid.mixes_gradients and loop.checks.hints.is_for_script
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether the present batch's backward passes begin with 0."""
+        return self.is_first_of_two and self.probes_injection
+
+    def record_flow(self, place_in_script: Callable[[], str]) -> AbstractContextManager[None] | None:
+        return None if self.probes_injection else super().record_flow(place_in_script)
+
+    def add_to_batch_digest(self, gradients: torch.Tensor) -> None:
+        if self.is_probing:
+            self._probed.append(gradients.nan_to_num(0.0).any())  # 0 times infinity proves nothing
+        super().add_to_batch_digest(gradients)
+
+    def _has_found_injection(self) -> bool:
+        """Return whether the probe has left a gradient. Raises PeerLost, as the device may wait for a failed worker."""
+        self._engine.member.await_device()
+        return any(self._probed)
 
     def remember_first_computation(self) -> None:
         """Checksum the gradients of a batch that the determinism check runs twice; clear them for the second run."""
-        super().remember_first_computation()
         assert self.sharded_sums is not None
-        self._determinism_digests = [self.sharded_sums.start_digests(self._engine.member.communicator.read)]
+        if self.probes_injection:
+            self.are_injected = bool(self._collectives.communicate(self._has_found_injection))
+            self.restart(is_checked=True)
+            self.discard()
+        else:
+            super().remember_first_computation()
+            self._determinism_digests = [self.sharded_sums.start_digests(self._engine.member.communicator.read)]
         self.sharded_sums.begin(len(self._engine.loop.assignment.all_batches))
 
     def compare_computations(self, *, defers: bool = False) -> None:

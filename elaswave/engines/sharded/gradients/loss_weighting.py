@@ -6,7 +6,8 @@ is the script's own.
 
 That needs gradients in proportion to the loss. So the determinism check of a batch begins its first pass
 with twice the share, and halves the weight: the bits are the same, unless some function injects a gradient of its own.
-An adapter that knows such a function passes the factor on to it.
+An adapter that knows such a function passes the factor on to it. Where kernels don't repeat their bits, that pass
+begins with 0 instead: any gradient that it leaves is an injected one.
 """
 
 import statistics
@@ -22,6 +23,7 @@ from elaswave.engines.sharded.collectives.runner import Collectives
 from elaswave.engines.sharded.core import EngineComponent, ShardedCore
 from elaswave.engines.sharded.fsdp.default_group import in_backward
 from elaswave.engines.sharded.fsdp.in_place import reset_forward_backward
+from elaswave.engines.sharded.gradients.accumulation import ShardedGradients
 from elaswave.engines.sharded.gradients.sharded_sums import WEIGHED_TOO_LATE
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.state.placeholders import is_sharded
@@ -36,10 +38,9 @@ WEIGHTED_BACKWARD = Patch(
     tested="torch",
     switch="Only with a mesh dimension named `cp`, `sp` or `ep`; run the script unedited instead.",
 )
-UNCHECKED_WEIGHTS = (
-    "the batches of a model-parallel group have different weights, and without bitwise reproducible kernels it can't "
-    "be checked that all losses get them. One that injects its own gradient, as Megatron's auxiliary losses do, is "
-    "weighted wrongly: add it to the loss that backward() begins with"
+UNWEIGHTED = (
+    "injects its own gradient, as Megatron's auxiliary losses do, which can't get the weight of its batch",
+    "add it to the loss that backward() begins with",
 )
 
 
@@ -60,10 +61,11 @@ class LossWeighting(EngineComponent[ShardedCore]):
         tell_factor: a callback that gets the factor of a batch's losses, before each backward pass.
     """
 
-    def __init__(self, engine: ShardedCore, collectives: Collectives) -> None:
+    def __init__(self, engine: ShardedCore, collectives: Collectives, gradients: ShardedGradients) -> None:
         """Begin with torch's own `backward`; `before_loop` wraps it if the job needs that."""
         super().__init__(engine)
         self._collectives = collectives
+        self._gradients = gradients
         self._torch_backward: Callable[..., None] | None = None
         self._weights: BatchWeights | None = None
         self.tell_factor: Callable[[float], None] = lambda _: None
@@ -147,19 +149,15 @@ class LossWeighting(EngineComponent[ShardedCore]):
                 raise
             reset_forward_backward(engine.registered.units)
 
-    @property
-    def _are_batches_reproducible(self) -> bool:
-        """Whether batches are bitwise reproducible, which the check for losses that inject gradients needs."""
-        return self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
-
     def _loss_factor(self, *, may_double: bool) -> float:
         """Return the factor for the current batch's losses: its weight, relative to the mean of its group.
 
         In the first backward pass of a batch, this takes one exchange between the hosts of the group. `may_double`: the
         determinism check may double the factor and halve the sums' weight, to find losses that inject their own
-        gradient.
+        gradient. Raises NotElastic if such a loss is known, and the weights differ.
         """
         engine = self._engine
+        gradients = self._gradients
         step = self._loop.status.present_step
         if self._weights is None and step is not None:
             own_weight = None if engine.rounds.is_padding else step._weight
@@ -168,10 +166,9 @@ class LossWeighting(EngineComponent[ShardedCore]):
                 lambda: gather_json(self._collectives.group_along("partners"), own_weight)
             ):
                 mean = statistics.mean(weight for weight in group_weights if weight is not None)
-                scale = 2.0 if self._loop.gradients.is_first_of_two and may_double else 1.0
-                if len({*group_weights}) > 1 and not self._are_batches_reproducible:
-                    self._loop.checks.hints.tell("injected", UNCHECKED_WEIGHTS)
-                self._weights = BatchWeights(
-                    step._weight, mean / scale, scale * own_weight / mean if own_weight else 0.0
-                )
+                scale = 2.0 if gradients.is_first_of_two and may_double and not gradients.is_noisy else 1.0
+                if len({*group_weights}) > 1 and gradients.are_injected:
+                    raise NotElastic("context or expert parallelism", "a loss", *UNWEIGHTED)
+                factor = scale * own_weight / mean if own_weight and not gradients.is_probing else 0.0
+                self._weights = BatchWeights(step._weight, mean / scale, factor)
         return self._weights.factor if self._weights else 1.0
