@@ -75,7 +75,9 @@ class Variables:
         parts = [part for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())]
         parts += [each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"]]
         self._of_job = of_job = {*map(id, (*given, *parts))}
-        self._weights = [part for part in parts if isinstance(part, nn.Parameter)]
+        trained = layers.script_modules.parameters()  # those of a loss may be plain tensors
+        self._weights = [*{part: None for part in parts if isinstance(part, nn.Parameter)} | dict.fromkeys(trained)]
+        absent = member.engine.stage.script_parameters.nan.untyped_storage()  # which can't be read
         self._script_roots = script_roots = roots_of_script()
         stack.LOOP_INSPECTION.check()
         self._counters = [*filter(_counts_attempts, live_instances(enumerate))]
@@ -92,7 +94,7 @@ class Variables:
                 **script_roots,
             },
             [*self._weights, *(vars(optimizer).get("state") for optimizer in optimizers)],
-            lambda: {weight.untyped_storage().data_ptr() for weight in self._weights},
+            lambda: {memory.data_ptr() for memory in {weight.untyped_storage() for weight in self._weights} - {absent}},
         )
         self._snapshots = dict[Point, Snapshot]()
         self._num_bodies = 0  # that this process has begun

@@ -31,11 +31,7 @@ from elaswave.state.zero.schema import MASTER
 
 STORAGE_INTERNALS = Patch(
     name="storage-internals",
-    reads=(
-        "torch._C:{_storage_Use_Count, _set_storage_data_ptr_access_error_msg, "
-        "_clear_storage_data_ptr_access_error_msg}",
-        "torch:UntypedStorage._cdata",
-    ),
+    reads=("torch._C:{_storage_Use_Count, _set_storage_data_ptr_access_error_msg}", "torch:UntypedStorage._cdata"),
     reason="A pipeline finds tensors that share a weight's memory, and keeps a script from reading an absent weight.",
     tested="torch",
     switch="None.",
@@ -57,8 +53,9 @@ WITHOUT_VALUES = frozenset(
 """Operations on a parameter that need no values. Any other one is right, too, but fetches them."""
 
 UNNOTICED = (
-    "this worker lacks that weight of the pipeline, and torch.tensor(p), x.data = p and the like don't let it fetch "
-    "the values; give them p.detach()"
+    "this worker lacks that weight of the pipeline, and can't fetch it here; read it in the body of the loop, not in a "
+    "callback, layer or dataset, and give p.detach() to torch.tensor(), x.data = and the like. A loss may use it "
+    "from the first micro-batch on, if only with a factor of 0"
 )
 OTHER_KIND = "the script has given it another shape or dtype; evaluate a copy of the model, or use autocast"
 
@@ -123,6 +120,8 @@ class ScriptWeights:
         self._member = engine.member
         self._entries = entries
         self._nan = engine.stage.script_parameters.nan
+        # Nothing can be fetched while the job's code runs, and torch's constructors don't ask a tensor's class.
+        torch._C._set_storage_data_ptr_access_error_msg(self._nan.untyped_storage()._cdata, UNNOTICED)
         self._weights = [Weight(entry.name, index, []) for index, (entry, *_) in enumerate(entries)]
         self._subclasses = dict[type[nn.Parameter], type[nn.Parameter]]()
         self._watched = dict[int, tuple[Weight, nn.Parameter, type[nn.Parameter]]]()  # by id, with the plain class
@@ -177,8 +176,6 @@ class ScriptWeights:
         if not self.is_running:
             for _, parameter, plain in self._watched.values():
                 parameter.__class__ = self._subclasses[plain]
-            # torch's constructors read a tensor without asking its class
-            torch._C._set_storage_data_ptr_access_error_msg(self._nan.untyped_storage()._cdata, UNNOTICED)
             self.is_running = True
 
     def resume(self) -> None:
@@ -193,7 +190,6 @@ class ScriptWeights:
         if not self.is_running:
             return
         self.is_running = False
-        torch._C._clear_storage_data_ptr_access_error_msg(self._nan.untyped_storage()._cdata)
         for _, parameter, plain in self._watched.values():
             parameter.__class__ = plain
         self._fetched = {}

@@ -279,8 +279,15 @@ def test_a_loss_may_use_the_weights_of_the_model(precision):
 
 
 def test_a_weight_that_the_loss_begins_to_use_later_is_refused_if_its_gradient_would_be_lost():
-    with pytest.raises(ConfigError, match=r"uses a parameter of shape .* from the first micro-batch on"):
+    with pytest.raises(RuntimeError, match=r"lacks that weight .* from the first micro-batch on"):
         with_penalty(first_step=3).in_job(precision="bf16")
+
+
+def test_a_parameter_that_a_loss_makes_by_itself_is_refused():
+    script = Script()
+    script.loss = lambda output, y: summed(output * nn.Parameter(torch.ones(())), y)
+    with pytest.raises(ConfigError, match=r"uses a parameter of shape \(\) that would get no gradient"):
+        script.in_job()
 
 
 @pytest.mark.parametrize("precision", [{}, {"precision": "bf16"}], ids=str)

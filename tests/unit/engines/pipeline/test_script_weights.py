@@ -263,10 +263,24 @@ def test_copies_are_plain_modules(copied: Callable[[Any], Any]) -> None:
     assert_same(Copies().in_pipeline("--training.precision=bf16"), Copies().in_torch(), 2e-2)
 
 
+def test_a_weight_that_is_absent_while_the_jobs_code_runs_raises() -> None:
+    script = Script()
+    read = []
+
+    def read_weight(*_: object) -> None:
+        with pytest.raises(RuntimeError, match="not in a callback, layer or dataset"):
+            script.net[0].weight.norm()
+        read.append(True)
+
+    script.net[2].register_forward_pre_hook(read_weight)
+    assert_same(script.in_pipeline("--training.precision=bf16"), Script().in_torch(), 2e-2)
+    assert read
+
+
 def test_a_read_that_torch_does_not_announce_raises() -> None:
     class Constructs(Script):
         def after_update(self, step: int) -> None:
-            with pytest.raises(RuntimeError, match=r"give them p\.detach"):
+            with pytest.raises(RuntimeError, match=r"give p\.detach"):
                 torch.as_tensor(self.net[0].weight, dtype=torch.float64)
             assert torch.as_tensor(self.net[0].weight.detach(), dtype=torch.float64).isfinite().all()
 
@@ -298,3 +312,14 @@ def test_what_cannot_take_effect_is_refused() -> None:
         Casts().in_pipeline()
     with pytest.raises(ConfigError, match="only carried with its variables"):
         Clamps().in_pipeline("--elasticity.script_state=off")
+
+
+def test_a_large_tensor_of_the_script_changes_beside_absent_weights() -> None:
+    class Sums(Script):
+        def prepare(self) -> None:
+            self.seen.append(torch.zeros(1 << 20))
+
+        def after_update(self, step: int) -> None:
+            self.seen[0] += step
+
+    assert_same(Sums().in_pipeline("--training.precision=bf16"), Sums().in_torch(), 2e-2)
