@@ -13,9 +13,9 @@ from elaswave.base.version import VERSION
 lazy from elaswave.base.linux import require_linux
 lazy from elaswave.config import Config
 lazy from elaswave.config import load as load_config
-lazy from elaswave.engines.pipeline.execution.experts import balance_experts
-lazy from elaswave.engines.pipeline.handles import Attempt
-lazy from elaswave.engines.pipeline.models.transformer import LayerSpec
+lazy from elaswave.engines.pipeline.handles.attempt import Attempt
+lazy from elaswave.engines.pipeline.layers.experts import balance_experts
+lazy from elaswave.engines.pipeline.layers.spec import LayerSpec
 lazy from elaswave.errors import ElasWaveError, PeerLost
 lazy from elaswave.launch.worker import exit_report, late_compiler
 

@@ -12,13 +12,14 @@ from elaswave.core.member import Member
 from elaswave.core.step import offer_steps
 from elaswave.engines.selection import pipeline_of, provide_group, restore_group
 from elaswave.errors import ConfigError, is_failure
-lazy from elaswave.engines.pipeline.build import Schedule
 lazy from elaswave.engines.pipeline.data.dataset import Dataset
 lazy from elaswave.engines.pipeline.data.torch_dataset import Collate
 lazy from elaswave.engines.pipeline.engine import PipelineEngine
-lazy from elaswave.engines.pipeline.execution.loss import LossSum
-lazy from elaswave.engines.pipeline.handles import Attempt, ModelHandle
-lazy from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
+lazy from elaswave.engines.pipeline.handles.attempt import Attempt
+lazy from elaswave.engines.pipeline.handles.model import ModelHandle
+lazy from elaswave.engines.pipeline.handles.optimizer import OptimizerHandle
+lazy from elaswave.engines.pipeline.layers.spec import LossSum
+lazy from elaswave.engines.pipeline.optimizer.schedules import Schedule
 lazy from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
 
 

@@ -30,7 +30,7 @@ from elaswave.script.loop.main_worker.outside_training import OutsideTraining
 from elaswave.state.checkpoint import folders, kept_file
 lazy from elaswave.engines.loop.engine import ReplicatedEngine
 lazy from elaswave.engines.pipeline.engine import PipelineEngine
-lazy from elaswave.engines.pipeline.handles import Attempt
+lazy from elaswave.engines.pipeline.handles.attempt import Attempt
 lazy from elaswave.engines.pipeline_script import trainings
 lazy from elaswave.engines.pipeline_script.body import ScriptBody, ScriptEnd
 lazy from elaswave.script.loop.checkpoints.resume import loop_to_resume

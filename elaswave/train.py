@@ -60,11 +60,12 @@ def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | No
     """Join the job, train all steps, and return the last loss. Each step is repeated until it is committed."""
     from elaswave.config.readers import unread
     from elaswave.core import joining
-    from elaswave.engines.pipeline.build import optimizer_maker, schedule_of, unread_by_optimizer
     from elaswave.engines.pipeline.data.completion import complete
     from elaswave.engines.pipeline.footprint import check_size, refusing_lack_of_memory
     from elaswave.engines.pipeline.later_data import LaterData, OpenTasks
     from elaswave.engines.pipeline.models.build import build_model
+    from elaswave.engines.pipeline.optimizer.makers import optimizer_maker, unread_by_optimizer
+    from elaswave.engines.pipeline.optimizer.schedules import schedule_of
     from elaswave.handles import PipelineJob
     from elaswave.run.run_folder import current_run_folder
     from elaswave.state.checkpoint.stored_settings import refuse_unread

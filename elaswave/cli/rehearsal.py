@@ -23,10 +23,12 @@ from elaswave.engines.pipeline.data.job_files import key_of
 from elaswave.engines.pipeline.data.listing import briefly
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
-lazy from elaswave.engines.pipeline.build import configured_groups, optimizer_maker, schedule_of
 lazy from elaswave.engines.pipeline.data.dataset import build_dataset
-lazy from elaswave.engines.pipeline.execution.layers import Layers
+lazy from elaswave.engines.pipeline.layers.layers import Layers
 lazy from elaswave.engines.pipeline.models.build import build_model
+lazy from elaswave.engines.pipeline.optimizer.groups import configured_groups
+lazy from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+lazy from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 
 QUIET_S = 3.0  # after this time, a message says what the command waits for
 USER_CODE_TIMEOUT_S = 120.0  # timeout for the user's own code; after it the job starts without the result

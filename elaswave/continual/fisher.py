@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.continual.shards import local, optimized, placed_like
-from elaswave.engines.pipeline.execution.modules import evaluating
+from elaswave.engines.pipeline.layers.modules import evaluating
 from elaswave.engines.selection import loop_of
 from elaswave.errors import ConfigError
 lazy from elaswave.job import Job  # a config's job doesn't load the handle of scripts

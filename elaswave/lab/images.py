@@ -20,7 +20,8 @@ from elaswave.continual.binary import beta_at, preactivation
 from elaswave.continual.tasks import clusters
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.data.microbatch import permute
-from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, StreamUser
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout, StreamUser
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab import shapes
 from elaswave.state.rng_resharding import Streams

@@ -250,7 +250,7 @@ def names_surface():
 
         found["model.name"] = sorted(KNOWN)
     with contextlib.suppress(ImportError, AttributeError):
-        from elaswave.engines.pipeline.build import OPTIMIZERS
+        from elaswave.engines.pipeline.optimizer.makers import OPTIMIZERS
 
         found["optimizer.name"] = sorted({"adamw", *OPTIMIZERS})
     with contextlib.suppress(ImportError, AttributeError):

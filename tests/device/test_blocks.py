@@ -17,12 +17,13 @@ from elaswave.base.device_copies import pinned
 from elaswave.communicator import device_group
 from elaswave.communicator.device_group import DeviceGroup, HostStaging
 from elaswave.communicator.spans import collect, spread
-from elaswave.engines.pipeline.exchange import HeldBucket
-from elaswave.engines.pipeline.execution.parameter_table import Buckets, ParameterUse, make_parameter_table
-from elaswave.engines.pipeline.execution.weights import DeviceWeights, Weights
-from elaswave.engines.pipeline.gathering import gather_weights
+from elaswave.engines.pipeline.phases.exchange import HeldBucket
+from elaswave.engines.pipeline.phases.gathering import gather_weights
+from elaswave.engines.pipeline.shards.buckets import Buckets
+from elaswave.engines.pipeline.shards.weights import DeviceWeights, Weights
 from elaswave.errors import PeerLost
 from elaswave.state.zero.interleaved_layout import cut
+from elaswave.state.zero.parameter_table import ParameterUse, make_parameter_table
 from elaswave.state.zero.schema import MASTER
 
 DEVICE = torch.device("pretend", 0)

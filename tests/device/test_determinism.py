@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.core.joining import SoloClient
-from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 from elaswave.job import loop_of
 from elaswave.launch.worker.status import this_worker
 from elaswave.state.numerics import threads

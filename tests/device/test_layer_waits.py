@@ -12,9 +12,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 import elaswave as ew
 from elaswave.base.device import CPU
 from elaswave.config import Model
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.models.gpt import GPT
 from elaswave.engines.pipeline.models.huggingface import CausalLM
-from elaswave.engines.pipeline.models.transformer import GPT
 from elaswave.state.rng_resharding import Streams
 
 DEVICE = torch.device("pretend", 0)

@@ -13,10 +13,10 @@ from elaswave.base import device
 from elaswave.core.joining import SoloClient
 from elaswave.engines.grids import estimate_grids
 from elaswave.engines.job_size import JobSize
-from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.footprint import footprints_of
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 from elaswave.errors import ConfigError
 
 SETTINGS = """

@@ -12,13 +12,14 @@ from elaswave.base.device import CPU
 from elaswave.base.device_copies import HostCopies
 from elaswave.base.ranges import count
 from elaswave.config import Numerics
-from elaswave.engines.pipeline.build import OPTIMIZERS
-from elaswave.engines.pipeline.execution.gradients import StageGradients
-from elaswave.engines.pipeline.execution.parameter_table import Buckets, ParameterUse, make_parameter_table
+from elaswave.engines.pipeline.optimizer.makers import OPTIMIZERS
+from elaswave.engines.pipeline.shards.buckets import Buckets
+from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.zero import stepper
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer, make_shard
+from elaswave.state.zero.parameter_table import ParameterUse, make_parameter_table
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
 from elaswave.state.zero.stepper import Update

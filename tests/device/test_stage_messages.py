@@ -15,7 +15,7 @@ import torch
 import elaswave as ew
 from elaswave.communicator.dynamic import Communicator
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
-from elaswave.engines.pipeline.execution.messages import Parcel, message_tag
+from elaswave.engines.pipeline.layers.messages import Parcel, message_tag
 from elaswave.engines.pipeline.planner.timetable import Transfer
 from elaswave.errors import PeerLost
 

@@ -13,8 +13,8 @@ import elaswave
 from elaswave import errors
 from elaswave.continual.classp import CLASSP
 from elaswave.continual.ewc import ElasticSGD, ElasticWeights
-from elaswave.engines.pipeline.handles import ModelHandle
-from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
+from elaswave.engines.pipeline.handles.model import ModelHandle
+from elaswave.engines.pipeline.handles.optimizer import OptimizerHandle
 from elaswave.handles import Handle, PipelineCalls
 from elaswave.script.loop.steps.evaluation import Evaluation
 from elaswave.script.loop.steps.step import Step

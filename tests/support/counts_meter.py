@@ -22,8 +22,8 @@ from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.engines.pipeline.execution.executor import Executor
 from elaswave.engines.pipeline.execution.layer_timer import LayerTimer
-from elaswave.engines.pipeline.migration import Migration
-from elaswave.engines.pipeline.rechecks import PipelineRechecks
+from elaswave.engines.pipeline.phases.rechecks import PipelineRechecks
+from elaswave.engines.pipeline.shards.migration import Migration
 from elaswave.faults.coordination import FaultRequests
 from elaswave.integrations.deepspeed.training import Training
 from elaswave.launch.worker.node_client import NodeClient

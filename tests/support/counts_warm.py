@@ -7,7 +7,7 @@ import torch._dynamo  # noqa: F401
 from support.scripts import counts_script
 
 import elaswave.engines.loop.engine
-import elaswave.engines.pipeline.optimizer_handle
+import elaswave.engines.pipeline.handles.optimizer
 import elaswave.engines.sharded.engine
 import elaswave.job  # noqa: F401
 from elaswave.integrations.deepspeed.engine import warm_up

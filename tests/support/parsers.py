@@ -157,7 +157,7 @@ def activations(data: bytes) -> None:
     """The header of a message between pipeline stages."""
     import torch
 
-    from elaswave.engines.pipeline.execution.messages import HEADER_WORDS, allocate_for_header
+    from elaswave.engines.pipeline.layers.messages import HEADER_WORDS, allocate_for_header
 
     size = 8 * HEADER_WORDS
     allocate_for_header(torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.int64))

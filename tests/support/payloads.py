@@ -6,9 +6,10 @@ from typing import Any
 import torch
 
 from elaswave.config import Config, from_mapping, load
-from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.data.dataset import build_dataset, tasks_in
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 from elaswave.engines.selection import pipeline_of
 from elaswave.job import Job, connect_job
 

@@ -12,7 +12,7 @@ import pretend
 from elaswave import train
 from elaswave.engines.pipeline import evaluation, step
 from elaswave.engines.pipeline.execution import executor, stage
-from elaswave.engines.pipeline.local_shards import LocalShards
+from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.state.zero.snapshots import ShardSnapshot
 
 PLACES = {

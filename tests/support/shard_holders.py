@@ -13,8 +13,8 @@ from support.rules import decaying
 from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.config import Snapshot
-from elaswave.engines.pipeline import recovery_reports
-from elaswave.engines.pipeline.local_shards import LocalShards
+from elaswave.engines.pipeline.recovery import reports as recovery_reports
+from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.interleaved_layout import Layout, cut
 from elaswave.state.zero.optimizer import ShardedOptimizer

@@ -10,7 +10,7 @@ from unittest import mock
 
 import torch
 
-from elaswave.engines.pipeline.exchange import MATES, Exchange
+from elaswave.engines.pipeline.phases.exchange import MATES, Exchange
 
 shift = Exchange.shift_among_mates
 

@@ -9,10 +9,11 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave.engines.pipeline.execution.following import ScriptFollower
-from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.execution.messages import Parcel, allocate_for_header, encode_header, pack
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, set_streams
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout, set_streams
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.layers.messages import Parcel, allocate_for_header, encode_header, pack
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.rng_resharding import Streams
 

@@ -19,8 +19,9 @@ import sys
 from support.training import wait_until
 
 from elaswave import train
-from elaswave.engines.pipeline import origin, whole_steps
-from elaswave.engines.pipeline.local_shards import LocalShards
+from elaswave.engines.pipeline.phases import unsharded_steps as whole_steps
+from elaswave.engines.pipeline.recovery import origin
+from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.engines.pipeline.step import StepEngine
 from elaswave.state.zero import stepper
 from elaswave.state.zero.schema import MASTER

@@ -11,10 +11,10 @@ from typing import Any, Self
 import torch
 from torch import nn
 
-from elaswave.engines.pipeline.execution.copying import copy_of
-from elaswave.engines.pipeline.execution.loss import MicroBatchMean
-from elaswave.engines.pipeline.models.corrections import ModelWithTies
-from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, keep_attributes, use_keyed_dropouts
+from elaswave.engines.pipeline.layers.copying import copy_of
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout, use_keyed_dropouts
+from elaswave.engines.pipeline.layers.spec import LayerSpec, ModelWithTies, keep_attributes
+from elaswave.engines.pipeline.losses.loss import MicroBatchMean
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import migrate
 

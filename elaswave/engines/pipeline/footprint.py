@@ -20,12 +20,12 @@ from elaswave.errors import ConfigError, NotElastic
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.status import this_worker
 lazy from elaswave.base.device import is_lack_of_memory
-lazy from elaswave.engines.pipeline.build import optimizer_maker
-lazy from elaswave.engines.pipeline.execution.layers import Layers
-lazy from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
-lazy from elaswave.engines.pipeline.execution.tracing import traced_layers, unused_experts
+lazy from elaswave.engines.pipeline.layers.layers import Layers
 lazy from elaswave.engines.pipeline.models.build import build_model
 lazy from elaswave.engines.pipeline.models.huggingface import from_path
+lazy from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+lazy from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
+lazy from elaswave.engines.pipeline.tracing import traced_layers, unused_experts
 lazy from elaswave.state.zero.schema import discover_unfused
 lazy from elaswave.state.zero.wholes import discover_whole
 

@@ -15,14 +15,14 @@ from elaswave.config import Config
 from elaswave.config.training import Source, tasks_of
 from elaswave.core.member import Member
 from elaswave.core.step import exchange_reports
-from elaswave.engines.pipeline.data.course import Part, Tasks, plan_course
 from elaswave.engines.pipeline.data.dataset import Dataset, named_tasks, split_data, tasks_in
 from elaswave.engines.pipeline.data.files import Tell
 from elaswave.engines.pipeline.data.job_files import job_files, list_path, missing_lines, missing_sources, with_tasks
 from elaswave.engines.pipeline.data.listing import briefly
-from elaswave.engines.pipeline.data.place import resumed_course
+from elaswave.engines.pipeline.data.position import resumed_course
+from elaswave.engines.pipeline.data.sample_schedule import Part, Tasks, plan_course
 from elaswave.engines.pipeline.engine import PipelineEngine
-from elaswave.engines.pipeline.handles import ModelHandle
+from elaswave.engines.pipeline.handles.model import ModelHandle
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Placed

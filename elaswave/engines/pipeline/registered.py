@@ -8,11 +8,11 @@ from typing import Any, Protocol
 
 from torch import nn
 
-from elaswave.engines.pipeline.build import MicroBatches
-from elaswave.engines.pipeline.data.course import Course
-from elaswave.engines.pipeline.execution.gradient_stand_ins import GradientStandIns
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
+from elaswave.engines.pipeline.data.sample_schedule import Course
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.scheduled_options import ScheduledOptions
+from elaswave.engines.pipeline.handles.gradient_stand_ins import GradientStandIns
+from elaswave.engines.pipeline.optimizer.scheduled_options import ScheduledOptions
 from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import UpdateRule
 

@@ -27,7 +27,8 @@ from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_
 from elaswave.core.wrong_results import note_left_out
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.execution.following import ScriptFollower
-from elaswave.engines.pipeline.handles import Attempt, ModelHandle
+from elaswave.engines.pipeline.handles.attempt import Attempt
+from elaswave.engines.pipeline.handles.model import ModelHandle
 from elaswave.engines.pipeline_script import trainings
 from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_source, owes_main_work, why_restart
 from elaswave.engines.pipeline_script.requests import Requests

@@ -15,8 +15,8 @@ from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range, intersect
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.engines.pipeline.engine import PipelineEngine
-from elaswave.engines.pipeline.execution.parameter_table import Parameter
 from elaswave.errors import ProtocolError
+from elaswave.state.zero.parameter_table import Parameter
 from elaswave.state.zero.stepper import runs_in_shard
 
 REQUEST_TAG = 0x5A10

@@ -21,7 +21,7 @@ from elaswave.base.files import write_file
 from elaswave.core.interim import InterimMembership
 from elaswave.core.member import Member
 from elaswave.core.waiting import wait_alone
-from elaswave.engines.pipeline.handles import ModelHandle
+from elaswave.engines.pipeline.handles.model import ModelHandle
 from elaswave.errors import LaunchError
 from elaswave.launch import mailbox, write_sandbox
 from elaswave.launch.worker import successor

@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.device import CPU
 from elaswave.base.patches import Patch
 from elaswave.engines.pipeline.engine import PipelineEngine
-from elaswave.engines.pipeline.execution.script_parameters import SAVED
+from elaswave.engines.pipeline.layers.script_parameters import SAVED
 from elaswave.engines.pipeline_script.freezing import CONSTANT, Freezing
 from elaswave.engines.pipeline_script.writes import Entries, PendingWrites, digest_in_state
 from elaswave.errors import ConfigError

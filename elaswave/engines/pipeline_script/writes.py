@@ -13,10 +13,10 @@ import torch
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range, intersect
 from elaswave.engines.pipeline.engine import PipelineEngine
-from elaswave.engines.pipeline.execution.parameter_table import Parameter
 from elaswave.errors import ConfigError
 from elaswave.state import states
 from elaswave.state.numerics.digests import combine, digest, flat
+from elaswave.state.zero.parameter_table import Parameter
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.stepper import runs_in_shard
 

@@ -12,6 +12,7 @@ import torch
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.device_copies import fetch
+from elaswave.base.ranges import Range, count
 from elaswave.base.tensor_blocks import TensorBlock
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json, gather_rows
@@ -35,7 +36,7 @@ from elaswave.state.checkpoint.folders import Outcome, is_whole_archive
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, changed_code
 from elaswave.state.checkpoint.tensors import pieces
 from elaswave.state.checkpoint.verified_reads import load_leniently, without_unread
-from elaswave.state.zero.interleaved_layout import Layout, Range, count, route
+from elaswave.state.zero.interleaved_layout import Layout, route
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
 

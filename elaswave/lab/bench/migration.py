@@ -21,7 +21,8 @@ from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, ZeroLayout, from_mapping
 from elaswave.control.detector import Timeouts
 from elaswave.core.recovery import rearrange
-from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 from elaswave.engines.selection import pipeline_of
 from elaswave.errors import BenchError, ConfigError
 from elaswave.job import connect_job

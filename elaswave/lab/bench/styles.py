@@ -28,7 +28,7 @@ from elaswave.continual.generator import (
     trainable_copy,
 )
 from elaswave.continual.tasks import scikit_learn
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual_learning.experiment import Experiment
 from elaswave.lab.bench.continual_learning.perceptrons import optimizer_step

@@ -18,13 +18,14 @@ from torch.nn import attention as attention_registry
 
 from elaswave.base import allocation
 from elaswave.communicator.spans import Messages
-from elaswave.engines.pipeline import restore, vote
-from elaswave.engines.pipeline.execution import boundary, messages
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
-from elaswave.engines.pipeline.execution.mates import Mates
 from elaswave.engines.pipeline.execution.memory_meter import MemoryMeter
-from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
-from elaswave.engines.pipeline.recovery_reports import RecoveryReports
+from elaswave.engines.pipeline.layers import boundary, messages
+from elaswave.engines.pipeline.parallel.group import Mates
+from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
+from elaswave.engines.pipeline.phases import vote
+from elaswave.engines.pipeline.recovery import restore
+from elaswave.engines.pipeline.recovery.reports import RecoveryReports
 from elaswave.errors import BenchError
 from elaswave.lab.playback import kernels, mirrored_workers
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder, bytes_of

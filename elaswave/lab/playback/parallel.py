@@ -11,7 +11,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 
-from elaswave.engines.pipeline.execution.mates import Collective
+from elaswave.engines.pipeline.parallel.group import Collective
 from elaswave.lab.playback.kernels import DEVICE
 from elaswave.lab.playback.setup import Setup
 

@@ -14,9 +14,10 @@ from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
 
 import elaswave
 from elaswave.core import joining
-from elaswave.engines.pipeline import build
-from elaswave.engines.pipeline.models.cutting import next_token_loss
+from elaswave.engines.pipeline.losses.next_token import next_token_loss
 from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 from elaswave.handles import PipelineJob
 from elaswave.lab.playback import mirrored_stages
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
@@ -118,7 +119,7 @@ def _record_stage(setup: Setup, numerics: str, rank: int, header: Sequence[int])
         told = mirrored_stages.install(setup, recorder, rank, header)
         job = PipelineJob(joining.join(config)).__enter__()
         model = job.pipeline(CausalLM(_model_config(setup)), _Zeros(setup.sequence_length))
-        optimizer = job.shard(build.optimizer_maker(config.optimizer), model, schedule=build.schedule_of(config))
+        optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
         engine: Any = job.member.engine
         attempts = job.attempts()
         _never_ended.append(attempts)

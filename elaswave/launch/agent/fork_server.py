@@ -65,7 +65,7 @@ PRELOADED_MODULES = (
     "elaswave.core.session",
     "elaswave.core.joining",
     "elaswave.faults.injector",
-    "elaswave.engines.pipeline.optimizer_handle",
+    "elaswave.engines.pipeline.handles.optimizer",
     "elaswave.engines.pipeline.models.build",
 )
 """What every worker needs, also that of a config."""

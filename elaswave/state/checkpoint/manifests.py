@@ -13,7 +13,7 @@ from pydantic import NonNegativeInt, TypeAdapter
 from elaswave.base import redaction
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
-from elaswave.state import slices
+from elaswave.state import weight_shards as slices
 from elaswave.state.checkpoint import migrate
 
 MANIFEST_FILE = "elaswave.json"

@@ -9,7 +9,7 @@ import torch
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import SCALES_PREFIX, Scalars
-from elaswave.state import slices
+from elaswave.state import weight_shards as slices
 from elaswave.state.checkpoint.tensors import Piece, Span, pieces
 from elaswave.state.zero.skipping import SKIP_PREFIX, lagging_in, lagging_scalars
 

@@ -14,7 +14,7 @@ from elaswave.errors import ConfigError
 from elaswave.state.zero.schema import Groups, Schema, UpdateRule, hash_of
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.execution.parameter_table import Parameter
+    from elaswave.state.zero.parameter_table import Parameter
 
 
 class Combined(Optimizer):

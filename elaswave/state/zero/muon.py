@@ -15,7 +15,7 @@ from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import AdamW, Shard
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.execution.parameter_table import ParameterTable
+    from elaswave.state.zero.parameter_table import ParameterTable
 
 FOR_ADAMW = ("*embed*", "*bias")  # names of matrices in hidden layers that Muon doesn't get unasked
 STACKS = "*experts*"  # names of the weights with three dimensions that it gets; others may be kernels

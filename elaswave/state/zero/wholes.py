@@ -1,6 +1,6 @@
 """Finds by trials which parameter groups need whole weights, as those of Muon do, and lists these weights.
 
-The shards stay flat. `engines.pipeline.whole_steps` brings each such weight to one worker.
+The shards stay flat. `engines.pipeline.phases.unsharded_steps` brings each such weight to one worker.
 """
 
 import math
@@ -36,7 +36,7 @@ from elaswave.state.zero.schema import (
 )
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.execution.parameter_table import Parameter
+    from elaswave.state.zero.parameter_table import Parameter
 
 BATCH_ELEMENTS = 1 << 23  # small matrices of a stack are stepped together up to this size, which keeps a GPU busy
 

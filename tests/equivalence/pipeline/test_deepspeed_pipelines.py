@@ -10,7 +10,8 @@ from support.training import Starter, warm_starter
 
 import elaswave as ew
 from elaswave.engines.deepspeed.settings import overrides_of
-from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 from elaswave.integrations.deepspeed.pipeline import Pipeline
 
 pipe, pytestmark = Lazy("deepspeed.pipe"), needs("deepspeed", "deepspeed")

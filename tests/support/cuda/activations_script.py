@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.config import from_mapping
-from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
 WIDTH, LENGTH = 16, 32
 SEQUENCES = course.ACTIVATION_BYTES // (4 * WIDTH * LENGTH)

@@ -7,9 +7,9 @@ from support.scripts.pretrained_script import make_model, make_samples
 
 import elaswave as ew
 from elaswave.config import from_mapping
-from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
 degree = 2 if "groups" in sys.argv else 1
 name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"

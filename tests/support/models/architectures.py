@@ -8,12 +8,13 @@ from typing import Any
 
 import torch
 
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.losses.next_token import next_token_loss
 from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
-from elaswave.engines.pipeline.models.cutting import CutLM, next_token_loss
+from elaswave.engines.pipeline.models.cutting import CutLM
 from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.engines.pipeline.models.stored_weights import find_weight_files
-from elaswave.engines.pipeline.pretrained import LoadedLM
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
 

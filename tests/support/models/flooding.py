@@ -6,8 +6,8 @@ from functools import partial
 from torch import nn
 
 from elaswave.communicator import inbox, link
-from elaswave.engines.pipeline.models.cutting import next_token_loss
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.spec import LayerSpec
+from elaswave.engines.pipeline.losses.next_token import next_token_loss
 
 WIDTH = 512
 ACTIVATION_BYTES = 2 * 16 * WIDTH * 4

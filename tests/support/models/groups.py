@@ -12,17 +12,17 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from elaswave.base.degrees import Degrees
-from elaswave.engines.pipeline.execution import boundary
-from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.execution.slice_trial import in_lockstep
-from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
+from elaswave.engines.pipeline.layers import boundary
+from elaswave.engines.pipeline.layers.dropout import set_streams
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
 from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.engines.pipeline.models.stored_weights import find_weight_files
-from elaswave.engines.pipeline.models.transformer import set_streams
-from elaswave.engines.pipeline.pretrained import LoadedLM
+from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
+from elaswave.engines.pipeline.parallel.trial import in_lockstep
 from elaswave.errors import ConfigError
-from elaswave.state import slices
+from elaswave.state import weight_shards as slices
 from elaswave.state.rng_resharding import Streams
 
 Batch = tuple[Any, torch.Tensor]

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from elaswave.config import Config, Model
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 
 WIDTH, BATCH, STEPS = 8, 16, 6
 LOUDNESS = (1e6, 1e6, 1e-5, 1.0, 1e7, 1e-4)

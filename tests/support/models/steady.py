@@ -6,7 +6,7 @@ import torch
 from torch.nn import functional
 
 from elaswave.config import Config, Model
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.lab.bench.workloads.fixed_time_layers import PacedBlock, Vectors
 
 LAYER_S = 0.006

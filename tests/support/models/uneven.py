@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 
 from elaswave.config import Config, Model
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 
 WORDS, WIDTH = 48, 24
 LENGTHS = (1, 11, 4, 0, 2, 7)

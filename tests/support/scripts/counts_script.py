@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave
 from elaswave.core.recovery import rearrange
-from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 from elaswave.engines.selection import pipeline_of
 from elaswave.integrations.deepspeed import elastic
 from elaswave.lab.bench.workloads.fixed_time_layers import Blocks, Vectors

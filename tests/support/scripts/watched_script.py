@@ -7,9 +7,9 @@ from pathlib import Path
 
 import elaswave as ew
 from elaswave.config import load_command
-from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import split_data
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
 
 class Logger:

@@ -4,7 +4,7 @@ import os
 import runpy
 import signal
 
-from elaswave.engines.pipeline.rechecks import PipelineRechecks
+from elaswave.engines.pipeline.phases.rechecks import PipelineRechecks
 from elaswave.state.numerics.audit import SumAudit
 
 HABIT = os.environ["HABIT"] if os.environ.get("LOCAL_RANK") == "1" else ""

@@ -21,8 +21,8 @@ from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
 from elaswave.core.ownership import CheckpointLeases
 from elaswave.core.step import begin_attempt, end_attempt, exchange_reports, finish_step, offer_steps
-from elaswave.engines.pipeline.recovery_reports import roll_forward
-from elaswave.engines.pipeline.sharded_state import GENERATION_BITS
+from elaswave.engines.pipeline.recovery.reports import roll_forward
+from elaswave.engines.pipeline.shards.sharded_state import GENERATION_BITS
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import BEGAN_FILE

@@ -61,7 +61,7 @@ NOT_RELIED_ON = {
     # of elaswave's own objects
     "integrations/ewc_trainer.py": "_given_job",
     "control/service/node.py": "_index _has_left",
-    "engines/pipeline/execution/weights.py": "_memory _allocate _aligns _units",
+    "engines/pipeline/shards/weights.py": "_memory _allocate _aligns _units",
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
     "engines/sharded/training.py": "_weight",
     "engines/sharded/gradients/loss_weighting.py": "_weight",
@@ -79,7 +79,7 @@ NOT_RELIED_ON = {
     "script/data/whole_stream.py": "_iterator",
     "script/loop/running/tracing.py": "_call _call_reflected _traced",
     "script/variables/tracking/transfer.py": "_use _value_",  # the latter is a documented name of enums
-    "engines/pipeline/execution/unknown.py": "_absorb _name _answer",
+    "engines/pipeline/layers/unknown.py": "_absorb _name _answer",
     # keys, and parts of names
     "engines/pipeline/data/files.py": "_data_files",
     "integrations/interface/process_group.py": "_functional_collectives _compile",
@@ -91,7 +91,7 @@ NOT_RELIED_ON = {
     "integrations/trainer/steps.py": "_flos _tokens _items _training",
     "integrations/trl/metrics.py": "_terminated_length",
     "reports/sinks.py": "_s",
-    "engines/pipeline/execution/code_variables.py": "_GLOBAL",
+    "engines/pipeline/layers/code_variables.py": "_GLOBAL",
     "script/loop/checkpoints/resume.py": "_hooks",
     "reports/summary.py": "_s _t",
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",

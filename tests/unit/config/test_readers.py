@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave as ew
 from elaswave.config import Config, from_mapping, load
 from elaswave.config.readers import declaration, unread
-from elaswave.engines.pipeline.build import optimizer_maker, unread_by_optimizer
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker, unread_by_optimizer
 from elaswave.errors import ConfigError
 
 ROOT = Path(__file__).parents[3]

@@ -6,8 +6,8 @@ from support.stages import compute, layers_of, same_sums, sums_of, whole_stage
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.models.transformer import KeyedDropout
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.integrations.deepspeed.pipeline import Pipeline
 from elaswave.lab.bench.workloads.workload import WholeModel
 

@@ -3,7 +3,7 @@
 import torch
 
 from elaswave.config import Model
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.lab.images import Mixer, Patches
 

@@ -7,8 +7,8 @@ import torch
 
 from elaswave.config import Model
 from elaswave.continual.binary import beta_at, preactivation
+from elaswave.engines.pipeline.layers.dropout import set_streams
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.pipeline.models.transformer import set_streams
 from elaswave.lab.images import BinaryLinear
 from elaswave.state.rng_resharding import Streams
 

@@ -10,7 +10,7 @@ import torch
 
 from elaswave.core.loop_body import LoopBody
 from elaswave.core.member import Member
-from elaswave.engines.pipeline.handles import Attempt
+from elaswave.engines.pipeline.handles.attempt import Attempt
 from elaswave.errors import ConfigError
 from elaswave.reports.sinks import CallbackSink, SafeSink
 from elaswave.reports.trackers import LoggerSink

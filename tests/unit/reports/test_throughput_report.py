@@ -10,7 +10,7 @@ from support.pages import texts_of
 from elaswave.base.degrees import NO_GROUPS
 from elaswave.cli.main import main
 from elaswave.cli.report import facts
-from elaswave.engines.pipeline.plan_changes import REPEAT_STEPS, PlanAnnouncer
+from elaswave.engines.pipeline.replanning.plan_changes import REPEAT_STEPS, PlanAnnouncer
 from elaswave.faults import checker
 from elaswave.reports.console import PlainProgress
 from elaswave.reports.history import build_history

@@ -8,8 +8,8 @@ import torch
 
 from elaswave.communicator import spans
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
-from elaswave.engines.pipeline.execution.messages import pack
-from elaswave.engines.pipeline.execution.module_copies import digest_of_tensor
+from elaswave.engines.pipeline.layers.messages import pack
+from elaswave.engines.pipeline.layers.module_copies import digest_of_tensor
 from elaswave.script.data.batches import digest_of_batch
 from elaswave.script.variables.values import digest_of
 from elaswave.state import states

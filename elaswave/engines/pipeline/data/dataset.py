@@ -21,13 +21,13 @@ from elaswave.config.training import TOKEN_SOURCES, Source, tasks_of
 from elaswave.engines.pipeline.data.blend import Blend
 from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.data.contents import DIGEST_BLOCK_TOKENS, DIGEST_BLOCKS, digest_of, file_digests
-from elaswave.engines.pipeline.data.course import Part, Tasks
 from elaswave.engines.pipeline.data.files import Tell, ignore
 from elaswave.engines.pipeline.data.held_out import Subset, hold_out
 from elaswave.engines.pipeline.data.job_files import JobFiles, key_of, list_files, with_tasks
 from elaswave.engines.pipeline.data.known_files import FileArray
 from elaswave.engines.pipeline.data.listing import Listing
 from elaswave.engines.pipeline.data.microbatch import SampleIds, permute
+from elaswave.engines.pipeline.data.sample_schedule import Part, Tasks
 from elaswave.engines.pipeline.data.sources import (
     check_size,
     check_vocabulary,
@@ -41,7 +41,7 @@ from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.tokens import stdlib_text
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
-from elaswave.engines.pipeline.models.transformer import MASK
+from elaswave.engines.pipeline.models.gpt import MASK
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.models.huggingface import check_document_masking
 

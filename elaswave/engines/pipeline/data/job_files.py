@@ -24,13 +24,13 @@ from elaswave.base.spelling import did_you_mean
 from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.training import Source, tasks_of
 from elaswave.engines.pipeline.data.contents import digest_of
-from elaswave.engines.pipeline.data.files import TRAIN
 from elaswave.engines.pipeline.data.known_files import KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
 from elaswave.engines.pipeline.data.sources import check_untrained, file_sources, naming
+from elaswave.engines.pipeline.data.splits import TRAIN
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.errors import ConfigError, DeadlineExceeded
-lazy from elaswave.engines.pipeline.data.course import STILL_MISSING
+lazy from elaswave.engines.pipeline.data.sample_schedule import STILL_MISSING
 lazy from elaswave.engines.pipeline.models.hub import TOKENIZER_FILE
 lazy from elaswave.engines.pipeline.models.tokenizer import files_beside
 

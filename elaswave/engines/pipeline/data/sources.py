@@ -11,9 +11,10 @@ from elaswave.base.formatting import counted
 from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import Source
-from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
+from elaswave.engines.pipeline.data.files import Tell, files_of, ignore
 from elaswave.engines.pipeline.data.listing import Listing
 from elaswave.engines.pipeline.data.packing import pack
+from elaswave.engines.pipeline.data.splits import TRAIN
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.token_folders import in_words

@@ -30,7 +30,7 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.communicator.mesh import POLL_MAX_S
 from elaswave.communicator.spans import Messages
-from elaswave.engines.pipeline.execution.messages import (
+from elaswave.engines.pipeline.layers.messages import (
     HEADER_WORDS,
     SENT_AT,
     Parcel,

@@ -22,14 +22,14 @@ import torch
 from torch import nn
 
 from elaswave.base.user_code import name_of
-from elaswave.engines.pipeline.execution.attributes import DEPTH_MAX, HOOKS, OF_EVERY_MODULE, SIMPLE
-from elaswave.engines.pipeline.execution.code_variables import variables_of
-from elaswave.engines.pipeline.execution.contents import MISSING, Contents, Path, Slot, is_jobs_own, readable, table_of
-from elaswave.engines.pipeline.execution.copying import bound_to, is_shared
-from elaswave.engines.pipeline.execution.module_copies import digest_of_tensor, digest_of_text
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.execution.trial_pass import passed_aside
-from elaswave.engines.pipeline.execution.unknown import Unknown
+from elaswave.engines.pipeline.layers.attributes import DEPTH_MAX, HOOKS, OF_EVERY_MODULE, SIMPLE
+from elaswave.engines.pipeline.layers.code_variables import variables_of
+from elaswave.engines.pipeline.layers.contents import MISSING, Contents, Path, Slot, is_jobs_own, readable, table_of
+from elaswave.engines.pipeline.layers.copying import bound_to, is_shared
+from elaswave.engines.pipeline.layers.module_copies import digest_of_tensor, digest_of_text
+from elaswave.engines.pipeline.layers.trial_pass import passed_aside
+from elaswave.engines.pipeline.layers.unknown import Unknown
 from elaswave.engines.pipeline.models.cutting import ModuleLayer
 from elaswave.errors import ConfigError
 

@@ -14,7 +14,7 @@ lazy from peft.utils.other import ModulesToSaveWrapper, TrainableTokensWrapper
 
 from elaswave.base.plugins import import_optional
 from elaswave.base.spelling import did_you_mean
-from elaswave.engines.pipeline.models.cutting import MODEL_ERRORS
+from elaswave.engines.pipeline.layers.spec import MODEL_ERRORS
 from elaswave.errors import ConfigError
 
 SETTING = "model.lora"

@@ -12,16 +12,10 @@ from torch import Tensor, nn
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
 from elaswave.config.readers import note_as_read
-from elaswave.engines.pipeline.models.losses import LossPart, WithAuxiliary
+from elaswave.engines.pipeline.layers.spec import LayeredModel, LayerSpec, frozen_to_buffers, keep_attributes
+from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
+from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.engines.pipeline.models.shape import shape_of
-from elaswave.engines.pipeline.models.transformer import (
-    GPT,
-    Encoder,
-    LayeredModel,
-    LayerSpec,
-    frozen_to_buffers,
-    keep_attributes,
-)
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.models.huggingface import CausalLM, from_path
 

@@ -15,14 +15,15 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.models.cutting import IGNORED_LABEL, MODEL_ERRORS, PartNames, loss_of, set_training
-from elaswave.engines.pipeline.models.losses import LossPart
+from elaswave.engines.pipeline.layers.spec import EAGER, MODEL_ERRORS
+from elaswave.engines.pipeline.losses.auxiliary import LossPart
+from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL
+from elaswave.engines.pipeline.models.cutting import PartNames, loss_of, set_training
 from elaswave.errors import ConfigError
 
 OTHER_VALUES = "computes other values when it is cut into layers; train it whole, in a loop of your own: docs/loop.md"
 PROBE_TOKENS = 8
 PACKED_TOLERANCE = 1e-3  # relative; for what passes by the embeddings, such as positions and n-grams of tokens
-EAGER = "force_eager"  # compiling blocks for the probe would take long, and for another device and mode
 is_close = partial(torch.allclose, rtol=1e-4, atol=1e-4)
 
 

@@ -12,14 +12,12 @@ import copy
 import re
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple, Self
 
 import torch
 from torch import nn
-from torch.nn import functional
 from torch.utils._pytree import tree_flatten, tree_leaves
 from torch.utils.checkpoint import checkpoint
 from torch.utils.hooks import RemovableHandle
@@ -27,29 +25,16 @@ lazy from transformers.modeling_outputs import MoeModelOutputWithPast
 
 from elaswave.base.formatting import counted
 from elaswave.config import Parallelism
+from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
+from elaswave.engines.pipeline.layers.spec import FLOAT32, MODEL_ERRORS, keep_attributes
+from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
+from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, HeadOutput, logits_in, next_token_loss
 from elaswave.engines.pipeline.models import plain_batches
 from elaswave.engines.pipeline.models.internals import MODELS_INTERNALS
-from elaswave.engines.pipeline.models.losses import LossPart, WithAuxiliary
-from elaswave.engines.pipeline.models.transformer import FLOAT32, keep_attributes
 from elaswave.errors import ConfigError
 
-IGNORED_LABEL = -100
 ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
 Z_LOSS = "z_loss_coefficient"  # of a model that keeps the normalizer of its softmax near 1
-HeadOutput = torch.Tensor | tuple[torch.Tensor, torch.Tensor]  # logits, with the routers' loss if there is any
-COUNTED_TOKENS: ContextVar[torch.Tensor | None] = ContextVar("counted_tokens", default=None)
-"""While a layer runs: the mask of its tokens that are no padding."""
-MODEL_ERRORS = (
-    ArithmeticError,
-    AssertionError,
-    AttributeError,
-    ImportError,
-    LookupError,
-    RuntimeError,
-    TypeError,
-    ValueError,
-)
-"""Errors that models raise at a config or an input they don't support."""
 
 
 class InseparableBlocks(Exception):
@@ -102,11 +87,6 @@ def find_cuts(model: Any, setting: str) -> list[PartNames]:
     return cuts
 
 
-def next_token_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
-    """Return the cross entropy of a micro-batch, summed over its targets that count."""
-    return functional.cross_entropy(logits_in(output).flatten(0, 1).float(), targets.flatten(), reduction="sum")
-
-
 def _router_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
     return output[1].mean() * int((targets != IGNORED_LABEL).sum())
 
@@ -115,10 +95,6 @@ def _z_loss(coefficient: float, output: HeadOutput, targets: torch.Tensor) -> to
     """Return the z-loss of a micro-batch times its targets; as in transformers, it is a mean over all positions."""
     mean = logits_in(output).logsumexp(-1).float().square().mean()
     return mean * (coefficient * int((targets != IGNORED_LABEL).sum()))
-
-
-def logits_in(output: HeadOutput) -> torch.Tensor:
-    return output[0] if isinstance(output, tuple) else output
 
 
 def loss_of(model: Any) -> LossPart:

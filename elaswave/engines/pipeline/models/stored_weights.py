@@ -24,10 +24,10 @@ lazy from transformers.utils import logging
 
 from elaswave.base.grouping import grouped
 from elaswave.base.patches import Patch
+from elaswave.engines.pipeline.layers.spec import NEEDS_VALUES
 from elaswave.engines.pipeline.models import hub
-from elaswave.engines.pipeline.models.transformer import NEEDS_VALUES
 from elaswave.errors import ConfigError
-from elaswave.state.slices import Slice, part_of
+from elaswave.state.weight_shards import Slice, part_of
 
 WEIGHTS_INTERNALS = Patch(
     name="weights-internals",

@@ -17,7 +17,7 @@ from torch.nn import functional
 from elaswave.config import Model
 from elaswave.continual.ewc import mean_squares
 from elaswave.engines.pipeline.models.build import adapt, penalty
-from elaswave.engines.pipeline.models.transformer import GPT
+from elaswave.engines.pipeline.models.gpt import GPT
 from elaswave.lab.bench.continual_learning.experiment import Experiment
 from elaswave.lab.bench.harness.result import Target, at_least, at_most, summary, values_by_contender
 

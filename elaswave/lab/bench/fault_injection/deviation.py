@@ -14,7 +14,7 @@ import torch
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 
 from elaswave.config import Config
-from elaswave.engines.pipeline.models.transformer import MaskSource, set_streams
+from elaswave.engines.pipeline.layers.dropout import MaskSource, set_streams
 from elaswave.lab.bench.workloads.workload import Workload
 
 

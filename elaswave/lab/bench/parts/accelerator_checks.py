@@ -59,9 +59,9 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Spans
 from elaswave.config import Collectives, Config, Numerics, Parallelism, from_mapping
 from elaswave.config.readers import note_as_read
-from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 from elaswave.job import Job, loop_of
 from elaswave.lab.bench.fault_injection.campaign import MIXTURE
 from elaswave.lab.bench.parts.accelerator_stress import SLEEP_S, STRESS_FAULTS, frozen, half_dtype, stress_loop

@@ -18,7 +18,8 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.config import Config, Schedule, Transport
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline.build import MicroBatches, build_stage
+from elaswave.engines.pipeline.build import build_stage
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
 from elaswave.engines.pipeline.engine import operations_of
 from elaswave.engines.pipeline.execution.executor import Executor, Operation
 from elaswave.engines.pipeline.execution.stage import Stage

@@ -21,8 +21,9 @@ from typing import Any
 from elaswave.base.grouping import grouped
 from elaswave.config import Config, Schedule, from_mapping, load_command
 from elaswave.config.readers import note_as_read
-from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.dvfs.governor import Governor
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 from elaswave.engines.selection import pipeline_of
 from elaswave.errors import BenchError
 from elaswave.job import join

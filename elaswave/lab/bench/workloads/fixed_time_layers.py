@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave.config import Config, Model
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.lab.bench.workloads.fixed_time import in_fixed_time, slow_down_on_signal
 
 HEADS = 4

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.fx.experimental.proxy_tensor import make_fx
 
-from elaswave.engines.pipeline.models.transformer import set_streams
+from elaswave.engines.pipeline.layers.dropout import set_streams
 from elaswave.lab.bench.workloads import fixed_time
 from elaswave.lab.bench.workloads.fixed_time_layers import FixedTimeLayer
 from elaswave.lab.bench.workloads.workload import Workload

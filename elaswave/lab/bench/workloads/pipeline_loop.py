@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from elaswave.core.step import offer_steps
-from elaswave.engines.pipeline.handles import Attempt
+from elaswave.engines.pipeline.handles.attempt import Attempt
 from elaswave.engines.selection import pipeline_of
 from elaswave.job import Job
 

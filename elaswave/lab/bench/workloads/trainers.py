@@ -26,9 +26,10 @@ from elaswave.base.log import worker_log
 from elaswave.config import Config, Numerics
 from elaswave.config.readers import note_as_read
 from elaswave.control.detector import Timeouts
-from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 from elaswave.engines.selection import pipeline_of
 from elaswave.job import join
 from elaswave.lab.bench.harness.forked import connect

@@ -11,11 +11,11 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device
 from elaswave.config import Config
-from elaswave.engines.pipeline.build import MicroBatches
 from elaswave.engines.pipeline.data.dataset import build_dataset
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
+from elaswave.engines.pipeline.layers.dropout import set_streams
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.pipeline.models.transformer import set_streams
 from elaswave.errors import BenchError
 from elaswave.state.rng_resharding import Streams
 

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave.config import Config
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.job import connect_job
 from elaswave.state.zero.adamw import AdamW

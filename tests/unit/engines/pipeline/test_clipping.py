@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
-from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
 pytestmark = pytest.mark.usefixtures("torch_as_before")
 SETTINGS = ("--training.steps=4", "--training.train_batch_size=4", "--run.progress=false")

@@ -10,7 +10,8 @@ from torch.utils.data import TensorDataset
 
 from elaswave.cli.rehearsal import rehearse
 from elaswave.config import Config, from_mapping, load
-from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.optimizer.schedules import schedule_of
 from elaswave.errors import ConfigError
 from elaswave.job import connect_job
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import torch
 
-from elaswave.engines.pipeline.vote import encode_expert_loads
+from elaswave.engines.pipeline.phases.adjustments import encode_expert_loads
 
 
 def stage_with(bias_rates, loads):

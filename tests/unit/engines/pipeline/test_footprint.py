@@ -10,11 +10,11 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from elaswave.base import limits
 from elaswave.config import Config, from_mapping
-from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.execution.tracing import traced_layers
 from elaswave.engines.pipeline.footprint import check_size, footprint_of, refusing_lack_of_memory
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.pipeline.planner.memory import worker_memory
+from elaswave.engines.pipeline.tracing import traced_layers
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.status import this_worker
 

@@ -12,7 +12,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.config import from_mapping
 from elaswave.control.protocol.messages import Preview
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline import join_memory
+from elaswave.engines.pipeline.recovery import join_memory
 from elaswave.errors import DeadlineExceeded, RefusedError
 from elaswave.launch.agent.standby_room import EARLY_RESERVE_SHARE, RESERVE_SHARE
 

@@ -13,7 +13,7 @@ from elaswave.base.allocation import MMAP_BYTES
 from elaswave.base.device import CPU
 from elaswave.base.ranges import Range
 from elaswave.communicator.spans import spread
-from elaswave.engines.pipeline.local_shards import LocalShards, select_ranges
+from elaswave.engines.pipeline.shards.local_shards import LocalShards, select_ranges
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.snapshot_ring import ShardOffer

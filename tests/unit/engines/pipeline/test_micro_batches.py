@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.engines.pipeline.build import MicroBatches
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
 from elaswave.errors import ConfigError
 
 

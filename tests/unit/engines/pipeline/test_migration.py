@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from elaswave.base.clock import Deadline
-from elaswave.engines.pipeline.migration import Migration, MigrationState, make_thread
+from elaswave.engines.pipeline.shards.migration import Migration, MigrationState, make_thread
 from elaswave.errors import PeerLost
 
 VERSION = 4
@@ -135,8 +135,10 @@ def test_a_shard_is_transferred_once_and_stays_verified(thread, log):
 
 
 def test_new_pages_are_allocated_in_the_background_before_the_shard_arrives(thread, log, monkeypatch):
-    monkeypatch.setattr("elaswave.engines.pipeline.migration.PREFAULT_BYTES", 4)
-    monkeypatch.setattr("elaswave.engines.pipeline.migration.prefault", lambda piece: log.append(f"{len(piece)} bytes"))
+    monkeypatch.setattr("elaswave.engines.pipeline.shards.migration.PREFAULT_BYTES", 4)
+    monkeypatch.setattr(
+        "elaswave.engines.pipeline.shards.migration.prefault", lambda piece: log.append(f"{len(piece)} bytes")
+    )
     memory = [torch.empty(7, dtype=torch.uint8)]
     moving = Migration(FakeShards(log), VERSION, thread, {}, FakeRemap(log, "shards"), new_memory=memory)
     go_on_until(moving, log, "3 bytes")
@@ -146,8 +148,10 @@ def test_new_pages_are_allocated_in_the_background_before_the_shard_arrives(thre
 
 @pytest.mark.parametrize("is_awaited", [False, True])
 def test_a_filled_shard_is_copied_only_when_the_pages_of_its_snapshot_are_there(thread, log, monkeypatch, is_awaited):
-    monkeypatch.setattr("elaswave.engines.pipeline.migration.PREFAULT_BYTES", 4)
-    monkeypatch.setattr("elaswave.engines.pipeline.migration.touch_pages", lambda piece: log.append(f"{len(piece)}"))
+    monkeypatch.setattr("elaswave.engines.pipeline.shards.migration.PREFAULT_BYTES", 4)
+    monkeypatch.setattr(
+        "elaswave.engines.pipeline.shards.migration.touch_pages", lambda piece: log.append(f"{len(piece)}")
+    )
     thread = SimpleNamespace(submit=lambda task: Future()) if is_awaited else thread  # which never comes to it
     moving = Migration(FakeShards(log), VERSION, thread, new_memory=[torch.empty(7, dtype=torch.uint8)])
     if is_awaited:

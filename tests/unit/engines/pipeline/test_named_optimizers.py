@@ -9,7 +9,7 @@ from elaswave.config import Config, Optimizer
 from elaswave.continual.binary import FieldAdam
 from elaswave.continual.classp import CLASSP
 from elaswave.continual.ewc import ElasticSGD
-from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 from elaswave.errors import ConfigError
 from elaswave.job import connect_job
 from elaswave.state.zero.adamw import AdamW

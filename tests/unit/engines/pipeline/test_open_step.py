@@ -4,7 +4,7 @@ from support.planning import config_of, plan_of
 
 from elaswave.base.clock import SystemClock
 from elaswave.engines.pipeline.engine import operations_of
-from elaswave.engines.pipeline.open_step import OpenStep
+from elaswave.engines.pipeline.phases.open_step import OpenStep
 from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.plan import Task
 

@@ -22,10 +22,10 @@ from torch.optim.lr_scheduler import (
 from torch.utils.data import TensorDataset
 
 from elaswave.config import Config, Precision
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.spec import LayerSpec
+from elaswave.engines.pipeline.optimizer.schedules import rate_at
 from elaswave.errors import ConfigError
 from elaswave.job import connect_job
-from elaswave.state.numerics.norm import learning_rate
 from elaswave.state.zero.adamw import AdamW
 
 STEPS, BATCH = 8, 16
@@ -168,7 +168,9 @@ def test_a_config_shapes_the_rates_of_a_script_only_by_what_it_sets():
     named = config(4, scheduler="torch.optim.lr_scheduler:StepLR", scheduler_options={"step_size": 2, "gamma": 0.1})
     assert list(rates(named)) == pytest.approx([0.1, 0.1, 0.01, 0.01])
     whole = config(9, lr=0.5, warmup_steps=2, schedule="cosine")
-    assert list(rates(whole, lr=0.5)) == [learning_rate(step, whole.optimizer, 9) for step in range(1, 10)]
+    assert list(rates(whole, lr=0.5)) == [
+        rate_at(step, 9, whole.optimizer, peak=whole.optimizer.lr, end=whole.optimizer.min_lr) for step in range(1, 10)
+    ]
 
 
 class Powered(torch.optim.Optimizer):

@@ -14,12 +14,12 @@ from support.stages import Sums, layers_of, units_of
 
 from elaswave.base.ranges import ranges_of
 from elaswave.engines.pipeline.execution.executor import all_passes
-from elaswave.engines.pipeline.execution.gradients import StageGradients
-from elaswave.engines.pipeline.execution.parameter_table import Buckets
-from elaswave.engines.pipeline.migration import send_sums_to_owners
 from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.engines.pipeline.planner.scheduler import make_plan
-from elaswave.engines.pipeline.remaining_work import ComputedWork, RemainingWork, find_remaining_work
+from elaswave.engines.pipeline.recovery.remaining_work import ComputedWork, RemainingWork, find_remaining_work
+from elaswave.engines.pipeline.shards.buckets import Buckets
+from elaswave.engines.pipeline.shards.gradients import StageGradients
+from elaswave.engines.pipeline.shards.migration import send_sums_to_owners
 from elaswave.errors import CorruptState
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.scales import FIRST, Scales

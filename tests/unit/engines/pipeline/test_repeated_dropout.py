@@ -22,7 +22,8 @@ from support.stages import (
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.errors import ConfigError
 
 ALL = ((0, LAYERS),)

@@ -9,8 +9,8 @@ import pytest
 from elaswave.base.clock import SystemClock
 from elaswave.config import Snapshot
 from elaswave.engines.pipeline import engine
-from elaswave.engines.pipeline.open_step import OpenStep
-from elaswave.engines.pipeline.sharded_state import ShardedState
+from elaswave.engines.pipeline.phases.open_step import OpenStep
+from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 
 
 def state_of(held: Any, before: Any) -> ShardedState:

@@ -13,8 +13,8 @@ import torch
 from torch.optim import lr_scheduler as lrs
 
 from elaswave.config import from_mapping
-from elaswave.engines.pipeline.recovery_reports import Reporter
-from elaswave.engines.pipeline.scheduled_options import STEPS_KEPT, ScheduledOptions
+from elaswave.engines.pipeline.optimizer.scheduled_options import STEPS_KEPT, ScheduledOptions
+from elaswave.engines.pipeline.recovery.reports import Reporter
 from elaswave.train import train
 
 STEP = 1500
@@ -147,9 +147,9 @@ def test_a_state_of_another_schedule_or_a_damaged_one_is_passed_over():
 
 
 def test_a_resumed_run_goes_on_from_the_state_in_its_checkpoint(tmp_path: Path, steps, torch_as_before, monkeypatch):
-    monkeypatch.setattr("elaswave.engines.pipeline.scheduled_options.STEPS_KEPT", 2)
-    monkeypatch.setattr("elaswave.engines.pipeline.scheduled_options.STEPS_TRIED", 1)
-    monkeypatch.setattr("elaswave.engines.pipeline.optimizer_handle.COMPARED_STEPS", (1,))
+    monkeypatch.setattr("elaswave.engines.pipeline.optimizer.scheduled_options.STEPS_KEPT", 2)
+    monkeypatch.setattr("elaswave.engines.pipeline.optimizer.scheduled_options.STEPS_TRIED", 1)
+    monkeypatch.setattr("elaswave.engines.pipeline.handles.optimizer.COMPARED_STEPS", (1,))
 
     def digest_after(last: int, name: str, resume: str = "") -> str:
         settings = {

@@ -16,7 +16,7 @@ from torch.optim.swa_utils import SWALR
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
-from elaswave.engines.pipeline.scheduled_options import ScheduledOptions
+from elaswave.engines.pipeline.optimizer.scheduled_options import ScheduledOptions
 from elaswave.errors import ConfigError
 
 pytestmark = pytest.mark.usefixtures("torch_as_before")
@@ -196,9 +196,9 @@ def saving(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., lis
 
 @pytest.mark.parametrize("script_state", ["all", "off"])
 def test_a_resumed_scheduler_is_at_its_step_without_making_all_steps_again(script_state, saving, monkeypatch):
-    monkeypatch.setattr("elaswave.engines.pipeline.scheduled_options.STEPS_KEPT", 2)
-    monkeypatch.setattr("elaswave.engines.pipeline.scheduled_options.STEPS_TRIED", 1)
-    monkeypatch.setattr("elaswave.engines.pipeline.optimizer_handle.COMPARED_STEPS", (1,))
+    monkeypatch.setattr("elaswave.engines.pipeline.optimizer.scheduled_options.STEPS_KEPT", 2)
+    monkeypatch.setattr("elaswave.engines.pipeline.optimizer.scheduled_options.STEPS_TRIED", 1)
+    monkeypatch.setattr("elaswave.engines.pipeline.handles.optimizer.COMPARED_STEPS", (1,))
     settings = ["--elasticity.script_state=off"] * (script_state == "off")
     Script(None, sequence).in_job(*saving("first"), *settings, steps=10, schedule=True)
     made, advance = [], ScheduledOptions._advance
@@ -247,7 +247,7 @@ def test_the_state_is_torchs_before_and_after_each_step_and_after_the_job():
 
 
 def test_a_job_that_never_reads_the_state_gathers_none(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.delattr("elaswave.engines.pipeline.script_state.ScriptState._gather")
+    monkeypatch.delattr("elaswave.engines.pipeline.handles.script_state.ScriptState._gather")
     check(Script().in_job(), Script().in_torch())
 
 

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.execution.weights import Weights
+from elaswave.engines.pipeline.shards.weights import Weights
 from elaswave.engines.pipeline_script import weights as script_weights
 from elaswave.engines.pipeline_script.body import ScriptEnd
 from elaswave.errors import ConfigError, Damaged

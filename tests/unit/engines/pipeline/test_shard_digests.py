@@ -7,7 +7,7 @@ import torch
 from support.rules import decaying, rule_of
 
 from elaswave.base.ranges import Range
-from elaswave.engines.pipeline.local_shards import StepDigests, digest_part
+from elaswave.engines.pipeline.shards.local_shards import StepDigests, digest_part
 from elaswave.state.numerics.digests import BLOCK, combine, digest
 from elaswave.state.zero import stepper
 from elaswave.state.zero.adamw import AdamW

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from elaswave.config import Snapshot
-from elaswave.engines.pipeline.migration import Migration, MigrationState
-from elaswave.engines.pipeline.sharded_state import DAMAGES_MAX, GENERATION_BITS, ShardedState
-from elaswave.engines.pipeline.vote import CommitReport, Vote
+from elaswave.engines.pipeline.phases.vote import CommitReport, Vote
+from elaswave.engines.pipeline.shards.migration import Migration, MigrationState
+from elaswave.engines.pipeline.shards.sharded_state import DAMAGES_MAX, GENERATION_BITS, ShardedState
 from elaswave.errors import CorruptState, Damaged
 from elaswave.state.numerics.digests import combine
 

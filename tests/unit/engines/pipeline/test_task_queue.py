@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from elaswave.engines.pipeline.migration import NICENESS, Task, TaskQueue, make_thread
+from elaswave.engines.pipeline.shards.migration import NICENESS, Task, TaskQueue, make_thread
 
 NICENESS_MAX = 19
 WAIT_S = 20.0

@@ -16,8 +16,8 @@ from torch.utils.data import TensorDataset
 
 from elaswave import LayerSpec
 from elaswave.config import Config
-from elaswave.engines.pipeline.handles import ModelHandle
-from elaswave.engines.pipeline.models.transformer import KeyedDropout
+from elaswave.engines.pipeline.handles.model import ModelHandle
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout
 from elaswave.errors import ConfigError
 from elaswave.job import Job, connect_job
 

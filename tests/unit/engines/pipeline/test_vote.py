@@ -9,16 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.splitmix import signed
-from elaswave.engines.pipeline.execution.loss import TargetCount
-from elaswave.engines.pipeline.vote import (
-    Ballot,
-    Vote,
-    VoteSize,
-    adjusted_shard,
-    count_ballots,
-    encode_ballot,
-    encode_renormalized_rows,
-)
+from elaswave.engines.pipeline.losses.loss import TargetCount
+from elaswave.engines.pipeline.phases.adjustments import adjusted_shard, encode_renormalized_rows
+from elaswave.engines.pipeline.phases.vote import Ballot, Vote, VoteSize, count_ballots, encode_ballot
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import NormLimit
 from elaswave.state.numerics.norm import LIMBS

@@ -16,10 +16,10 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.config import Optimizer
-from elaswave.engines.pipeline import whole_steps
-from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.phases import unsharded_steps as whole_steps
 from elaswave.errors import ConfigError
-from elaswave.state.slices import Slice
+from elaswave.state.weight_shards import Slice
 from elaswave.state.zero import wholes
 from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.schema import FRESH, Whole, group_marks, match_scalars

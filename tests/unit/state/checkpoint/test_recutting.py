@@ -7,7 +7,7 @@ import torch
 
 from elaswave.base.tensor_blocks import SCALES_PREFIX
 from elaswave.state.checkpoint.recutting import read_shard, scalars_for
-from elaswave.state.slices import Slice
+from elaswave.state.weight_shards import Slice
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.skipping import lagging_in, lagging_scalars
 

@@ -10,8 +10,9 @@ import torch
 from support.checkpoint_parts import write_metadata
 
 from elaswave.base.processes import io_bytes
+from elaswave.base.ranges import Range
 from elaswave.state.checkpoint import folders, tensors
-from elaswave.state.checkpoint.tensors import Range, Span
+from elaswave.state.checkpoint.tensors import Span
 
 SPANS: list[Span] = [("a", 0, 300), ("b.weight", 300, 301), ("c", 301, 900), ("d", 900, 1024)]
 KINDS = {"master": torch.float32, "exp_avg": torch.float32, "hits": torch.int64}

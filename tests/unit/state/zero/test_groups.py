@@ -6,9 +6,9 @@ import pytest
 
 from elaswave.base.degrees import Degrees
 from elaswave.config import Model
-from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
-from elaswave.engines.pipeline.models.transformer import GPT
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.models.gpt import GPT
+from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
 from elaswave.errors import ConfigError
 from elaswave.state.zero.schema import group_marks, groups_by_choice, groups_by_decay
 

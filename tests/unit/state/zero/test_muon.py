@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from elaswave.config import Optimizer
-from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 from elaswave.errors import ConfigError
 from elaswave.state.zero.muon import Muon, orthogonalised
 

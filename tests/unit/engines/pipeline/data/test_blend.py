@@ -9,8 +9,8 @@ import pytest
 from support.models.corpora import config_of, opened
 
 from elaswave.config import Config, from_mapping
-from elaswave.engines.pipeline.build import MicroBatches
 from elaswave.engines.pipeline.data.blend import Shares
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
 from elaswave.errors import ConfigError
 
 SIZES = (50, 7, 20)

@@ -13,8 +13,8 @@ from support.orders import sample_ids
 
 from elaswave.config import Config, from_mapping
 from elaswave.config.ramp import ramp_of
-from elaswave.engines.pipeline.data.course import Course, Part, plan_course
-from elaswave.engines.pipeline.data.place import describe_sources, resumed_course
+from elaswave.engines.pipeline.data.position import describe_sources, resumed_course
+from elaswave.engines.pipeline.data.sample_schedule import Course, Part, plan_course
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint.manifests import Place, SourcePlace
 

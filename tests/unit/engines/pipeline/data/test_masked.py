@@ -6,7 +6,7 @@ import torch
 
 from elaswave.config import Config
 from elaswave.engines.pipeline.data.dataset import MaskedDataset, TokenDataset, build_dataset
-from elaswave.engines.pipeline.models.transformer import MASK
+from elaswave.engines.pipeline.models.gpt import MASK
 from elaswave.errors import ConfigError
 
 

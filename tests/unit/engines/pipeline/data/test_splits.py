@@ -7,7 +7,8 @@ import pytest
 from support.lazy import Lazy, needs
 from support.models.corpora import config_of, opened, stream_of, write_llm_c, write_rows
 
-from elaswave.engines.pipeline.data.files import TRAIN, files_of
+from elaswave.engines.pipeline.data.files import files_of
+from elaswave.engines.pipeline.data.splits import TRAIN
 from elaswave.errors import ConfigError
 
 datasets = Lazy("datasets")

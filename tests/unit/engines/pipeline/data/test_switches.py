@@ -6,8 +6,8 @@ import torch
 from torch.utils.data import TensorDataset
 
 from elaswave.config import Config
-from elaswave.engines.pipeline.build import MicroBatches
 from elaswave.engines.pipeline.data.dataset import TaskSequence, TokenDataset, build_dataset, tasks_in
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
 from elaswave.errors import ConfigError
 

@@ -10,8 +10,8 @@ from support.stages import Calls, Vectors, carried, first_stage, loss_with_cuts,
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.execution import containers
-from elaswave.engines.pipeline.execution.boundary import cross, from_parcel, to_parcel
+from elaswave.engines.pipeline.layers import containers
+from elaswave.engines.pipeline.layers.boundary import cross, from_parcel, to_parcel
 from elaswave.errors import ConfigError
 
 Pair = namedtuple("Pair", "left right")

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.execution.module_copies import SMALL_BYTES, ChangeWatch
+from elaswave.engines.pipeline.layers.module_copies import SMALL_BYTES, ChangeWatch
 from elaswave.errors import ConfigError
 
 Write = Callable[[nn.Module], None]

@@ -8,8 +8,9 @@ from torch import nn
 from torch.nn import utils
 from torch.nn.utils import prune
 
-from elaswave.engines.pipeline.execution.module_copies import check_layer, model_error
-from elaswave.engines.pipeline.models.transformer import KeyedDropout
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout
+from elaswave.engines.pipeline.layers.module_copies import check_layer
+from elaswave.engines.pipeline.layers.spec import model_error
 from elaswave.errors import ConfigError
 
 

@@ -13,12 +13,13 @@ from torch import nn
 import elaswave as ew
 from elaswave.config import Model
 from elaswave.core.liveness import SHAPES_MAX
-from elaswave.engines.pipeline.execution import compilation
 from elaswave.engines.pipeline.execution.following import ScriptFollower
-from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.layers import compilation
+from elaswave.engines.pipeline.layers.dropout import set_streams
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.models.gpt import GPT
 from elaswave.engines.pipeline.models.huggingface import CausalLM
-from elaswave.engines.pipeline.models.transformer import GPT, set_streams
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.rng_resharding import Streams

@@ -8,8 +8,8 @@ import torch
 from support.models.random_models import CONTAINERS, LAYOUTS, OPERATIONS, VALUES, draw_model, loss_sum, runs_in_torch
 from support.stages import compute, whole_stage
 
-from elaswave.engines.pipeline.execution.gradients import SummingSink
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.shards.gradients import SummingSink
 
 MODELS_PER_CASE = 50
 CASES_IN_CI = 6

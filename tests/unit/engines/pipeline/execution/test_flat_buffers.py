@@ -12,17 +12,12 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from elaswave.base.kernels import in_torch
 from elaswave.base.ranges import ranges_of
 from elaswave.config import Numerics
-from elaswave.engines.pipeline.execution.gradients import ALIGNED, StageGradients
-from elaswave.engines.pipeline.execution.parameter_table import (
-    BucketKey,
-    Buckets,
-    BucketSpan,
-    ParameterUse,
-    make_parameter_table,
-)
-from elaswave.engines.pipeline.execution.weights import Weights
+from elaswave.engines.pipeline.shards.buckets import BucketKey, Buckets, BucketSpan
+from elaswave.engines.pipeline.shards.gradients import ALIGNED, StageGradients
+from elaswave.engines.pipeline.shards.weights import Weights
 from elaswave.state.numerics.digests import Digests, digest
 from elaswave.state.numerics.flat_sums import Accumulator
+from elaswave.state.zero.parameter_table import ParameterUse, make_parameter_table
 
 TABLE = make_parameter_table(
     [

@@ -18,7 +18,7 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.engines.pipeline.execution.following import ScriptFollower
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.errors import ConfigError
 
 X = torch.randn(8, WIDTH, generator=torch.Generator().manual_seed(1))

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave import LayerSpec
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.max_norm import NormLimit

@@ -6,7 +6,7 @@ from support.stages import WIDTH, Calls, Vectors, first_stage, loss_with_cuts, s
 from torch import nn
 
 from elaswave import LayerSpec
-from elaswave.engines.pipeline.models.transformer import frozen_to_buffers
+from elaswave.engines.pipeline.layers.spec import frozen_to_buffers
 from elaswave.errors import ConfigError
 
 FREQUENCIES = 10_000 ** -(torch.arange(WIDTH) / WIDTH)

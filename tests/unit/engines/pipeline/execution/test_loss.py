@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from elaswave.engines.pipeline.execution.loss import Loss, TargetCount, sum_and_count_of
+from elaswave.engines.pipeline.losses.loss import Loss, TargetCount, sum_and_count_of
 from elaswave.errors import ConfigError
 
 

@@ -7,8 +7,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.engines.pipeline.execution.messages import (
-    ALIGNMENT,
+from elaswave.base.tensor_blocks import ALIGNMENT
+from elaswave.engines.pipeline.layers.messages import (
     DESCRIPTION,
     DESCRIPTION_BYTES,
     DESCRIPTION_BYTES_MAX,

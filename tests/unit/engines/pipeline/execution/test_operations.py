@@ -13,7 +13,7 @@ from elaswave.communicator.channel import TAG_MAX
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.execution.executor import Operation, operations
-from elaswave.engines.pipeline.execution.messages import SEGMENTS_MAX, TAG_BASE
+from elaswave.engines.pipeline.layers.messages import SEGMENTS_MAX, TAG_BASE
 from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.plan import Plan, Segment, Task
 from elaswave.engines.pipeline.planner.scheduler import make_plan

@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.engines.pipeline.execution.parameter_table import ParameterUse, make_parameter_table
+from elaswave.state.zero.parameter_table import ParameterUse, make_parameter_table
 
 EMBED = (ParameterUse("token.weight", (6, 2), "token"), ParameterUse("position.weight", (3, 2), "lonely"))
 NORM = (ParameterUse("weight", (2,)), ParameterUse("bias", (2,)))

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
 
 
 class Noisy(nn.Module):

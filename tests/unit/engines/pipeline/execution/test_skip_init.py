@@ -8,9 +8,9 @@ from torch import nn
 
 from elaswave import LayerSpec
 from elaswave.config import Model
-from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.execution.module_copies import SkipInit
-from elaswave.engines.pipeline.models.transformer import GPT
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.layers.module_copies import SkipInit
+from elaswave.engines.pipeline.models.gpt import GPT
 
 
 class Plain(nn.Module):

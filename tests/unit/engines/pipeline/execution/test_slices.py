@@ -27,15 +27,15 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.base.degrees import NO_GROUPS, Degrees
 from elaswave.config import Model
-from elaswave.engines.pipeline.execution.experts import balance_experts, counting_loads
-from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.execution.sliced_layers import SlicedLayers
+from elaswave.engines.pipeline.layers.experts import balance_experts, counting_loads
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.comparison import shifted
+from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.engines.pipeline.models.huggingface import CausalLM
-from elaswave.engines.pipeline.models.transformer import GPT, Encoder
-from elaswave.engines.pipeline.pretrained import LoadedLM
+from elaswave.engines.pipeline.models.loaded import LoadedLM
+from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
 from elaswave.errors import ConfigError
-from elaswave.state import slices
+from elaswave.state import weight_shards as slices
 
 transformers, peft = Lazy("transformers"), Lazy("peft")
 with_transformers = needs("hf", "transformers")
@@ -166,7 +166,7 @@ def test_copies_of_a_head_that_run_at_once_keep_their_own_routers():
     def routers_loss(head, x):
         return head(x)[1].item()
 
-    one_after_another = [*map(routers_loss, heads, inputs)]
+    one_after_another = [*map(routers_loss, heads, inputs, strict=True)]
     both = Barrier(2, timeout=60)
 
     def meet(*_):

@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.engines.pipeline.execution.modules import DeferredProducts, backward, split_linears
+from elaswave.engines.pipeline.layers.split_backward import DeferredProducts, backward, split_linears
 
 
 class Net(nn.Module):

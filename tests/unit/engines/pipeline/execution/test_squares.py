@@ -22,8 +22,8 @@ from support.stages import (
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.execution.messages import Parcel
-from elaswave.engines.pipeline.models.transformer import KeyedDropout
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout
+from elaswave.engines.pipeline.layers.messages import Parcel
 
 DEPTH, WIDTH, TARGETS = 4, 6, 3
 MEASURED = 2

@@ -29,9 +29,9 @@ from support.stages import (
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.execution.messages import Parcel
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.engines.pipeline.layers.messages import Parcel
+from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
 

@@ -15,7 +15,7 @@ from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.execution.executor import Operation
-from elaswave.engines.pipeline.open_step import LocalSchedule
+from elaswave.engines.pipeline.phases.open_step import LocalSchedule
 from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.engines.pipeline.planner.timetable import Transfer

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.engines.pipeline.execution.trial_pass import TrialPass
+from elaswave.engines.pipeline.layers.trial_pass import TrialPass
 from elaswave.errors import ConfigError
 
 every_cut = pytest.mark.parametrize("cuts", [(), (1,), (2,), (1, 2)])

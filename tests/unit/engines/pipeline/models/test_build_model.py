@@ -5,7 +5,7 @@ from torch import nn
 
 from elaswave.config import Model
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.pipeline.models.transformer import GPT, Encoder
+from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.errors import ConfigError
 from elaswave.lab.images import Mixer
 
@@ -53,11 +53,11 @@ class Lonely(nn.Module):
     [
         ("gtp", "use one of binary, encoder, gpt, mixer, perceptron, transformers, or package.module:Class"),
         ("no.such.module:GPT", "cannot be imported"),
-        ("elaswave.engines.pipeline.models.transformer:Gtp", "cannot be imported"),
+        ("elaswave.engines.pipeline.models.gpt:Gtp", "cannot be imported"),
         (":GPT", "cannot be imported"),
         (".gpt:GPT", "cannot be imported"),
         (
-            "elaswave.engines.pipeline.models.transformer:INIT_STD",
+            "elaswave.engines.pipeline.models.gpt:INIT_STD",
             r"must take \(config, seed\), \(config\) or nothing: .* not a callable",
         ),
         (f"{__name__}:Greedy", r"must take \(config, seed\), \(config\) or nothing"),

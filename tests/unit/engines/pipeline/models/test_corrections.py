@@ -13,11 +13,11 @@ from support.scripts.pretrained_script import train as train_by_script
 
 import elaswave as ew
 from elaswave.config import Model, Parallelism
-from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.export import export_pretrained
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models import comparison, huggingface
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.pipeline.pretrained import LoadedLM
+from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.errors import ConfigError
 from elaswave.integrations.deepspeed.pipeline import Pipeline
 from elaswave.lab.bench.workloads.workload import WholeModel

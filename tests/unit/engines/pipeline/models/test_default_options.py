@@ -8,10 +8,10 @@ from support.stages import compute, layers_of, same_sums, sums_of, whole_stage
 from torch import nn
 
 from elaswave.config import Model
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout, use_keyed_dropouts
 from elaswave.engines.pipeline.models.build import adapt, build_model
 from elaswave.engines.pipeline.models.cutting import find_cuts, shell_of
-from elaswave.engines.pipeline.models.transformer import KeyedDropout, use_keyed_dropouts
-from elaswave.engines.pipeline.pretrained import LoadedLM
+from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.lab.bench.workloads.workload import WholeModel
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")

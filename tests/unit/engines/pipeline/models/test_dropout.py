@@ -2,7 +2,7 @@
 
 import torch
 
-from elaswave.engines.pipeline.models.transformer import KeyedDropout, set_streams
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout, set_streams
 
 
 class Recorded:

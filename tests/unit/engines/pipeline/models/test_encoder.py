@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from elaswave.config import Model
-from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.models.transformer import MASK, Encoder
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.models.gpt import MASK, Encoder
 from elaswave.lab.bench.workloads.workload import WholeModel
 
 SHAPE = Model(name="encoder", layers=2, width=32, heads=4, sequence_length=8, dropout=0.1)

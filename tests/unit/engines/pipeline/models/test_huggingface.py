@@ -7,9 +7,9 @@ from support.huggingface import ROWS, SHAPE, save_config
 from support.lazy import Lazy, needs
 
 from elaswave.config import Config, Model
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.pipeline.models.transformer import KeyedDropout
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.checkpoint.export import export

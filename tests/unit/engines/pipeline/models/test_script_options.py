@@ -15,7 +15,7 @@ from torch.nn.utils import prune
 import elaswave as ew
 from elaswave.config import Model
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.pipeline.pretrained import LoadedLM
+from elaswave.engines.pipeline.models.loaded import LoadedLM
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
 pytestmark = [pytestmark, pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")]

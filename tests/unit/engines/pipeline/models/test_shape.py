@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elaswave.config import Model
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.build import KNOWN, build_model
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.errors import ConfigError

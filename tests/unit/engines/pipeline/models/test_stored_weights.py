@@ -14,7 +14,7 @@ from support.lazy import Lazy, needs
 
 from elaswave.base.heap import live_instances
 from elaswave.config import Model
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.huggingface import from_path
 from elaswave.engines.pipeline.models.stored_weights import StoredWeights, find_weight_files
 from elaswave.errors import ConfigError

@@ -17,7 +17,7 @@ import elaswave as ew
 from elaswave.cli import export
 from elaswave.config import Config, Model
 from elaswave.engines.pipeline.data.completion import complete
-from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models import stored_weights
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.errors import ConfigError

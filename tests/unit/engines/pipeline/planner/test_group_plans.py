@@ -9,7 +9,7 @@ from elaswave.base.degrees import Degrees
 from elaswave.config import Dvfs
 from elaswave.core.choice import Choice
 from elaswave.core.replacements import MedianTimings, choose_replacement
-from elaswave.engines.pipeline.open_step import LocalSchedule
+from elaswave.engines.pipeline.phases.open_step import LocalSchedule
 from elaswave.engines.pipeline.planner.dvfs import AvailableClocks, clocks_of
 from elaswave.engines.pipeline.planner.scheduler import check_workers, make_plan, step_time
 from elaswave.errors import ConfigError

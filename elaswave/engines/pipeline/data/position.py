@@ -1,0 +1,90 @@
+"""Finds the sources of a checkpoint among those of the run that resumes it, and refuses what would repeat samples.
+
+A source is known by its contents, so its files may move, and it may have any position in a blend.
+"""
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+
+from elaswave.base.formatting import counted
+from elaswave.base.grouping import grouped
+from elaswave.engines.pipeline.data.contents import changed_files
+from elaswave.engines.pipeline.data.listing import SOURCES_SHOWN
+from elaswave.engines.pipeline.data.sample_schedule import Course, plan_course
+from elaswave.errors import ConfigError
+from elaswave.launch.command import Command, may_differ
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, Place
+
+CHOOSE_SOURCES = ("data.source ", "data.path ", "data.blend ", "data.switches ")
+"""The beginnings of those texts about changed data that leave the samples of each source as they were."""
+
+
+def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequence[str], *, has_data: bool) -> Course:
+    """Return the course from a checkpoint's place on; raise ConfigError if a source can't go on where it was.
+
+    Args:
+        changed: the settings that differ from the checkpoint's, from `check_manifest`.
+        has_data: the data as a whole are those of the checkpoint.
+    """
+    parts = [part for part in chain.from_iterable(course.tasks.values()) if part.size]
+    present = {part.identity: part for part in parts}
+    stored = {source.identity for source in place.sources}
+    by_name = grouped((part.name, part) for part in parts if part.identity not in stored)
+    # A migrated place may lack the identities. It lists the parts of all tasks, and the settings tell what has changed.
+    is_by_position = has_data and not any(stored)
+    of_data = [text for text in changed if text.startswith("data.")]
+    keeps_samples = bool(of_data) and all(text.startswith(CHOOSE_SOURCES) for text in of_data)
+    sources = list(place.sources)
+    for number, source in enumerate(sources):
+        namesakes = by_name.get(source.name, [])
+        candidates = [part for part in parts[number : number + 1] if is_by_position or part in namesakes] or namesakes
+        if (part := present.get(source.identity) or next(iter(candidates), None)) is None:
+            continue
+        files = changed_files(source.files, part.files)
+        if source.identity in present:
+            is_same = not (files and part.is_probed)
+        else:
+            is_same = has_data or (keeps_samples and not source.identity)
+        if part.setting and source.count and not (is_same or may_differ("contents", os.environ)):
+            cause = "the settings that read it" if of_data and not keeps_samples and not files else "its files"
+            why = (
+                f"has read {source.count:,} samples of {part.name} ({part.setting}), and {cause} have changed since"
+                f"{f' ({files})' if files else ''}, so samples would be lost and repeated. "
+                "Undo that, or add new data as a source of its own. "
+                f"{'' if files else 'A later release may also read the same files differently. '}"
+                f"To go on anyway: {Command.of_this_job().allowing('contents')}"
+            )
+            raise ConfigError(RESUME_SETTING, str(checkpoint), why)
+        sources[number] = replace(source, identity=part.identity, files=part.files)
+    targets = place.targets_per_sample or course.origin.targets_per_sample
+    if any(text.startswith("training.seed ") for text in changed):  # it replaces the script's
+        place = replace(place, seed=None)
+    resumed = plan_course(
+        course.config, course.tasks, replace(place, sources=tuple(sources), targets_per_sample=targets)
+    )
+    for before, after in zip(sources, resumed.phases[-1].place.sources, strict=False):
+        if before.seed != after.seed and before.count % after.size:
+            why = f"would shuffle {after.name} anew within an epoch, and so repeat samples; resume with {before.seed}"
+            raise ConfigError("training.seed", after.seed, why)
+    # Newcomers are sent the origin, and have the files of the sources that are read from there on.
+    read = {reader.number for reader in resumed.phases[0].readers}
+    sources = [replace(source, files=()) if number in read else source for number, source in enumerate(sources)]
+    return replace(resumed, origin=replace(resumed.origin, sources=tuple(sources)))
+
+
+def describe_sources(course: Course) -> str:
+    """Say where each source is at the start of a course, and which ones its first steps don't read."""
+    phase = course.phases[0]
+    read = {reader.number for reader in phase.readers}
+    texts = [
+        f"{source.name} {'goes on after' if number in read else 'rests after'} {source.count:,} samples"
+        if source.count
+        else f"{source.name} begins"
+        for number, source in enumerate(phase.place.sources)
+        if source.count or number in read
+    ]
+    more = len(texts) - SOURCES_SHOWN
+    return "; ".join(texts[:SOURCES_SHOWN]) + f"; and {counted(more, 'more source')}" * (more > 0)

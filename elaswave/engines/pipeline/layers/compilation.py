@@ -1,0 +1,131 @@
+"""Compiles layers for `training.compile`, so that their bits don't depend on what a worker has compiled before.
+
+Left to itself, torch would choose by a process's history: dynamic shapes after the second shape, and no compilation
+after the eighth, or after a graph break. So here every shape has its own code, and the other cases are errors.
+
+Layers of one kind share their code, unless modules in them have hooks. Evaluations run uncompiled.
+"""
+
+import importlib.util
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+import torch
+from torch import nn
+
+from elaswave.base.device import is_lack_of_memory
+from elaswave.base.log import log
+from elaswave.base.patches import Patch
+from elaswave.core.liveness import SHAPES_MAX
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout
+from elaswave.engines.pipeline.layers.modules import tensors_in
+from elaswave.engines.pipeline.models.cutting import ModuleLayer
+from elaswave.errors import ConfigError
+
+COMPILED_LAYERS = Patch(
+    name="compiled-layers",
+    reads=(
+        "torch._dynamo:{callback_handler, exc.TorchDynamoException, exc.FailOnRecompileLimitHit}",
+        "torch._dynamo.config:{recompile_limit, accumulated_recompile_limit, skip_nnmodule_hook_guards}",
+    ),
+    reason="A pipeline's compiled layers never fall back to other code, and their compilation isn't taken for a hang.",
+    tested="torch",
+    switch="Only with `training.compile`.",
+)
+
+SETTING = "training.compile"
+BACKEND: Any = "inductor"
+NEEDS = "install a C++ compiler and Python's headers (on Debian: g++ and python3-dev)"
+
+
+def check_compiler(device: torch.device) -> None:
+    """Raise ConfigError unless torch can compile for the device, which is not touched, as a standby has none yet."""
+    COMPILED_LAYERS.check()
+    if device.type != "cpu":
+        has_compiler = "CC" in os.environ or any(map(shutil.which, ("gcc", "clang")))  # where Triton looks
+        if importlib.util.find_spec("triton") is None or not has_compiler:
+            why = "torch needs Triton and a C compiler to compile for a GPU; install both, or leave this out"
+            raise ConfigError(SETTING, True, why)
+        return
+    try:
+        is_compiled = torch.compile(_probe, backend=BACKEND)(torch.zeros(2, device=device)).all()
+    except RuntimeError as error:
+        if is_lack_of_memory(error):
+            raise
+        why = f"torch can't compile here ({_cause_of(error)}); {NEEDS}, or leave this out"
+        raise ConfigError(SETTING, True, why) from error
+    if not is_compiled:
+        raise ConfigError(SETTING, True, "torch's compiler is off, as by TORCHDYNAMO_DISABLE; leave out one of the two")
+
+
+def _probe(zeros: torch.Tensor) -> torch.Tensor:
+    return zeros + int(torch.compiler.is_compiling())
+
+
+class LayerCompiler:
+    """Makes the layers of one model run compiled."""
+
+    def __init__(self, num_layers: int, on_compile: Callable[[], None]) -> None:
+        """Prepare for a model of so many layers; `on_compile` is called whenever a compilation begins."""
+        self._dynamo: Any = import_module("torch._dynamo")
+        self._on_compile = lambda *_: on_compile()
+        self._compiled = torch.compile(_call, backend=BACKEND, fullgraph=True, dynamic=False)
+        limit = 2 * SHAPES_MAX * num_layers  # one worker may come to hold all layers, each of its own kind
+        self._settings = {
+            "recompile_limit": limit,
+            "accumulated_recompile_limit": max(limit, self._dynamo.config.accumulated_recompile_limit),
+            "skip_nnmodule_hook_guards": False,  # or a layer with hooks would get the code of one without
+            "suppress_errors": False,
+        }
+
+    def compile(self, name: str, layer: nn.Module) -> bool:
+        """Let a layer's `forward` compile at its first call; return false for a layer that stays as it is."""
+        block = layer.own_block if isinstance(layer, ModuleLayer) else layer
+        if block is None:
+            return False
+        for part in block.modules():
+            if isinstance(part, KeyedDropout):
+                part.is_compiled = True
+        block.forward = partial(self._forward, name, block.forward, set())
+        return True
+
+    def _forward(self, name: str, forward: Callable[..., Any], shapes: set[object], /, *args: Any, **named: Any) -> Any:
+        """Call the `forward` of the layer `name` compiled; `shapes` has those of its inputs in training so far."""
+        if torch.is_grad_enabled():
+            shapes.add(tuple(tensor.shape for tensor in tensors_in(args)))
+        if len(shapes) > SHAPES_MAX:
+            why = f"layer {name} gets inputs of more than {SHAPES_MAX} shapes, and each takes a compilation"
+            raise ConfigError(SETTING, True, f"{why}; pad the batches to fewer lengths, or leave this out")
+        dynamo = self._dynamo
+        try:
+            try:
+                return self._call_compiled(forward, args, named)
+            except dynamo.exc.FailOnRecompileLimitHit:  # each value of a number that changes has its own code
+                log.info(f"layer {name} is compiled again and again; keep the numbers that change in buffers")
+                torch.compiler.reset()
+                return self._call_compiled(forward, args, named)
+        except (dynamo.exc.TorchDynamoException, dynamo.exc.FailOnRecompileLimitHit) as error:
+            why = f"layer {name} can't be compiled as one graph ({_cause_of(error)})"
+            raise ConfigError(SETTING, True, f"{why}; see docs/pipeline.md, or leave this out") from error
+
+    def _call_compiled(self, forward: Callable[..., Any], args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        dynamo = self._dynamo
+        with dynamo.config.patch(self._settings), ExitStack() as stack:
+            dynamo.callback_handler.register_start_callback(self._on_compile)
+            stack.callback(dynamo.callback_handler.remove_start_callback, self._on_compile)
+            return self._compiled(forward, *args, **named)
+
+
+def _call(forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+    """Call a layer. torch would skip a `forward` of its own modules if that were the outermost function."""
+    return forward(*args, **named)
+
+
+def _cause_of(error: Exception) -> str:
+    """Return the first line of the error, or of the one that a compiler has raised within it."""
+    return str(getattr(error, "inner_exception", error)).strip().partition("\n")[0]

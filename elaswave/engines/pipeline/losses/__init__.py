@@ -1,0 +1,1 @@
+"""How the loss of a step is computed from micro-batches; begin with `loss`."""

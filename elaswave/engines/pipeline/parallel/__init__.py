@@ -1,0 +1,1 @@
+"""Tensor, sequence and expert parallelism within a model-parallel group; `base.degrees` explains groups."""

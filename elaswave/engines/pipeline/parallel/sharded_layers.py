@@ -1,0 +1,201 @@
+"""The layers of a model as one position of a group has them; `base.degrees` explains groups.
+
+The slices that one position has of a layer form a further unit. So shards, snapshots, migration, digests and the norm
+see nothing new. Parameters that are not cut stay in the layer's unit, which all positions hold.
+"""
+
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import accumulate
+from math import prod
+from typing import Any
+
+import torch
+from torch import nn
+
+from elaswave.base.degrees import Degrees
+from elaswave.base.grouping import grouped
+from elaswave.core.profile import UNCUT, Profile
+from elaswave.engines.pipeline.layers.buffers import cast_weights
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.models.cutting import CutLM
+from elaswave.engines.pipeline.models.gpt import GPT, Encoder
+from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.parallel.expert_shards import NEEDED_EXPERTS
+from elaswave.engines.pipeline.parallel.group import Mates
+from elaswave.engines.pipeline.parallel.plan import BY_EXPERT, GATHERED, SEQUENCE, ParallelPlan
+from elaswave.engines.pipeline.parallel.sharding import Borders, Slicer
+from elaswave.engines.pipeline.parallel.trial import compare_slices
+from elaswave.engines.pipeline.parallel.vocabulary import loss_by_parts
+from elaswave.errors import ConfigError
+from elaswave.state.weight_shards import Slice
+from elaswave.state.zero.parameter_table import Parameter
+
+PROBE_SHAPE = (3, 5)  # of tokens; pieces then differ in size, and end within a sample
+
+
+class SlicedLayers(Layers):
+    """The layers of a model, with a table of the slices of all positions."""
+
+    def __init__(self, whole: Layers, model: Any, degrees: Degrees) -> None:
+        """Lay out the slices; raise ConfigError if the model can't be cut so."""
+        vars(self).update(vars(whole))
+        self.whole = whole
+        self.mates = Mates(degrees)
+        self.salts = {}
+        self._plan = ParallelPlan(model, degrees)
+        self._lay_out()
+        self.norm_limits = self._by_slice(whole.norm_limits)
+        self.bias_rates = self._by_slice(whole.bias_rates)
+        self.float32_parameters = tuple(self._by_slice(dict.fromkeys(whole.float32_parameters)))
+        self._gives_own_logits = False
+        for name, index in whole.parameter_table.of_layer(self.num_layers - 1):
+            shape = whole.parameter_table.parameters[index].shape
+            is_head = self._plan.style_around(f"{self.names[-1]}.{name}") == GATHERED
+            if is_head and (by_parts := loss_by_parts(whole.loss_sum, self.mates, shape[0])):
+                self.loss_sum = by_parts
+                self._gives_own_logits = True
+
+    def _by_slice(self, by_whole: Mapping[int, Any]) -> dict[int, Any]:
+        return {index: by_whole[source] for index, source in enumerate(self._sources) if source in by_whole}
+
+    def _slices_of(self, source: int) -> dict[tuple[int, int], Slice | None]:
+        """Return a parameter's slices by who holds them, as in `Profile.slices`; None stands for all of it."""
+        parameter = self.whole.parameter_table.parameters[source]
+        degrees = self.mates.degrees
+        names = [f"{self.names[number]}.{name}" for number, name in parameter.uses]
+        part, *others = {self._plan.slice_of(name, parameter.shape, degrees, 0) for name in names}
+        if others or (part and source in self.whole.norm_limits):
+            why = "is shared, but its plan cuts its uses differently" if others else "can't be cut with its max_norm"
+            raise ConfigError("model", parameter.name, why)
+        if part is None:
+            return {UNCUT: None}
+        is_by_expert = self._plan.style_around(parameter.name) == BY_EXPERT
+        if part.length < part.blocks * part.degree or part.length % (degrees.expert if is_by_expert else part.blocks):
+            entries = f"{part.length} {'experts' if is_by_expert else 'entries'} of {parameter.name}"
+            raise ConfigError("parallelism", str(degrees), f"{part.degree} workers can't divide the {entries}")
+        return {(part.degree, index): part._replace(position=index) for index in range(part.degree)}
+
+    def _lay_out(self) -> None:
+        """Make the table: first the old units with what is not cut, then a unit for each slice of an old one."""
+        table = self.whole.parameter_table
+        units = {(unit, UNCUT): [] for unit in range(len(table.layers_by_unit))} | grouped(
+            ((parameter.unit, holders), (source, part))
+            for source, parameter in enumerate(table.parameters)
+            for holders, part in self._slices_of(source).items()
+        )
+        parameters = list[Parameter]()
+        for unit, entries in enumerate(units.values()):
+            for source, part in entries:
+                whole = table.parameters[source]
+                shape = whole.shape if part is None else part.shape_of(whole.shape)
+                start = parameters[-1].stop if parameters else 0
+                parameters.append(
+                    replace(whole, shape=shape, start=start, stop=start + prod(shape), unit=unit, part=part)
+                )
+        self._sources = [source for entries in units.values() for source, _ in entries]
+        self._slices = tuple(holders for _, holders in units)
+        users = tuple(table.layers_by_unit[unit] for unit, _ in units)
+        self.parameter_table = replace(table, parameters=tuple(parameters), layers_by_unit=users)
+
+    def compare_with_whole(self, inputs: Any, build: Callable[[int], nn.Module] | None = None) -> None:
+        """Raise ConfigError unless the group computes what one worker does; `inputs` are those of a micro-batch."""
+        model = self._plan.model
+        degrees = self.mates.degrees
+        if type(model) in (GPT, Encoder):
+            return
+        layers = map(build or self.whole.build, range(self.num_layers))
+        if isinstance(model, CutLM):
+            tokens = torch.arange(prod(PROBE_SHAPE)).view(PROBE_SHAPE)
+            vocabulary = model.whole_model.config.get_text_config().vocab_size
+            if isinstance(model, CausalLM):  # its narrow copy has heads for two positions
+                layers, vocabulary = model.narrow_layers()
+                degrees = Degrees(tensor=min(degrees.tensor, 2), expert=2)
+            inputs = {
+                "input_ids": tokens * vocabulary // tokens.numel(),
+                "attention_mask": (tokens < tokens.max()).long(),
+            }
+        else:
+            self._check_patterns()
+        borders = [*[Borders()] * (self.num_layers - 1), Borders(gives_own_logits=self._gives_own_logits)]
+        compare_slices(zip(self.names, layers, borders, strict=True), self._plan, degrees, inputs)
+
+    def check_parts_again(self, inputs: Any) -> None:
+        self.compare_with_whole(inputs, self.whole.build_with_zeros)
+
+    def _check_patterns(self) -> None:
+        """Raise ConfigError for a pattern in a script's plan that names neither a weight nor a module around one."""
+        uses = [use for parameter in self.whole.parameter_table.parameters for use in parameter.uses]
+        paths = [f"{self.names[number]}.{name}".split(".") for number, name in uses]
+        names = [*self.names, *(name for path in paths for name in accumulate(path, "{}.{}".format))]
+        if unused := self._plan.unused_patterns(names):
+            raise ConfigError("model", unused[0], f"this pattern of its plan matches no name, such as {names[-1]}")
+
+    def check_gradient_hooks(self) -> None:
+        if self.has_gradient_hooks():
+            why = "has hooks on gradients, of which each worker of a group sees only a part; leave them out"
+            raise ConfigError("parallelism", str(self.mates.degrees), f"the model {why}")
+
+    def enter(self, position: int) -> None:
+        """Set this worker's position, and let the table's layers name its slices."""
+        super().enter(position)
+        table = self.parameter_table
+        own_units = {unit for unit, (degree, index) in enumerate(self._slices) if position % degree == index}
+        held = {
+            source: index for index, source in enumerate(self._sources) if table.parameters[index].unit in own_units
+        }
+        layers = tuple(
+            tuple((name, held[source]) for name, source in uses) for uses in self.whole.parameter_table.layers
+        )
+        self.parameter_table = replace(table, layers=layers)
+        self.salts |= dict.fromkeys(filter(self._is_on_pieces, range(self.num_layers)), (position % self.mates.tensor,))
+
+    def _is_on_pieces(self, number: int) -> bool:
+        return 0 <= number < self.num_layers and self._plan.style_of(self.names[number]) == SEQUENCE
+
+    def profile(self) -> Profile:
+        return replace(super().profile(), slices=self._slices)
+
+    def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
+        self.whole.load(state, strict=strict)
+
+    def initial_weights(self, unit: int) -> list[torch.Tensor]:
+        """Return a unit's initial weights, which are slices of those of a job without groups."""
+        table = self.whole.parameter_table
+        indices = self.parameter_table.indices_of_unit(unit)
+        pairs = zip(self.parameter_table.parameters[indices], self._sources[indices], strict=True)
+        parts = {table.parameters[source]: parameter.part for parameter, source in pairs}
+        if not parts:
+            return []
+        whole_unit = next(iter(parts)).unit
+        with self._needing_experts_of(self._slices[unit][1]):
+            values = dict(zip(table.of_unit(whole_unit), self.whole.initial_weights(whole_unit), strict=True))
+        return [values[whole] if part is None else part.view_in(values[whole]) for whole, part in parts.items()]
+
+    def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
+        """Build a layer that has this position's shapes, and exchanges with the group."""
+        with self._needing_experts_of(self.mates.position):
+            layer = self.whole.build_for_computation(number, torch.float32)
+        is_last = number == self.num_layers - 1
+        borders = Borders(
+            takes_piece=number > 0 and (self._is_on_pieces(number - 1) or self._is_on_pieces(number)),
+            gives_piece=not is_last and (self._is_on_pieces(number) or self._is_on_pieces(number + 1)),
+            gives_own_logits=is_last and self._gives_own_logits,
+        )
+        Slicer(layer, self.names[number], self._plan, self.mates, borders)
+        return cast_weights(layer, dtype)
+
+    @contextmanager
+    def _needing_experts_of(self, position: int) -> Generator[None]:
+        """Let layers that are built in this context leave out the values of other positions' experts."""
+
+        def slice_of(name: str, shape: Sequence[int]) -> Slice | None:
+            is_by_expert = self._plan.style_around(name) == BY_EXPERT
+            return self._plan.slice_of(name, shape, self.mates.degrees, position) if is_by_expert else None
+
+        token = NEEDED_EXPERTS.set(slice_of)
+        try:
+            yield
+        finally:
+            NEEDED_EXPERTS.reset(token)

@@ -1,0 +1,257 @@
+"""Turns a whole layer into the one that a position of a group computes.
+
+With sequence parallelism (https://arxiv.org/abs/2205.05198), a position has a *piece* of a micro-batch's tokens, as
+(1, tokens, width), for norms, residuals, dropouts and routers. Tokens are gathered for each module that has matrices,
+and its last product, which is a partial sum, is scattered again.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from math import prod
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from elaswave.engines.pipeline.layers import split_backward
+from elaswave.engines.pipeline.layers.dropout import KeyedDropout
+from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
+from elaswave.engines.pipeline.layers.spec import keep_attributes
+from elaswave.engines.pipeline.models.cutting import Activations, ModuleLayer
+from elaswave.engines.pipeline.parallel import vocabulary
+from elaswave.engines.pipeline.parallel.group import Mates, Move
+from elaswave.engines.pipeline.parallel.plan import (
+    COLUMNS,
+    EMBEDDING,
+    EXPERTS,
+    GATHERED,
+    MATRICES,
+    ROWS,
+    SEQUENCE,
+    SPLIT_INPUT,
+    ParallelPlan,
+)
+from elaswave.errors import ConfigError
+from elaswave.state.weight_shards import part_of
+
+Forward = Callable[..., Any]
+OWN_CHECKPOINT = (
+    "recomputes a part of itself, which a group can't follow; use training.activation_checkpointing instead"
+)
+
+
+class Borders(NamedTuple):
+    """What a layer's input and output are. A piece comes in a pair, with the shape of all tokens."""
+
+    takes_piece: bool = False
+    gives_piece: bool = False
+    gives_own_logits: bool = False  # where gradients are computed; the loss then needs no others
+
+
+def _first(value: Any) -> torch.Tensor:
+    """Return the hidden states in a module's input or output."""
+    return value[0] if isinstance(value, tuple) else value
+
+
+def _moved(move: Move, value: Any) -> Any:
+    """Return a module's input or output with `move` applied to its hidden states."""
+    return (move(value[0]), *value[1:]) if isinstance(value, tuple) else move(value)
+
+
+def _wrap(module: nn.Module, wrapper: Forward, *arguments: Any) -> None:
+    """Put a function around a module's `forward`. Hooks won't do, as a script's module shares them with its copy."""
+    module.forward = partial(wrapper, *arguments, module.forward)
+
+
+class _Swap(nn.Module):
+    """Takes a block's place in the model around it, and calls the block with a piece instead of the model's stand-in.
+
+    Attributes:
+        pieces: the block's input until it has run, and then its output.
+    """
+
+    def __init__(self, mates: Mates | None, block: nn.Module) -> None:
+        """Wrap a block; `mates` are given if it has routers, which then count the tokens of a piece."""
+        super().__init__()
+        self.block = block
+        self.pieces: list[torch.Tensor] = []
+        self._mates = mates
+        keep_attributes(block, self)
+
+    def forward(self, stand_in: torch.Tensor, *others: Any, **named: Any) -> Any:
+        if self._mates is not None and (mask := COUNTED_TOKENS.get()) is not None:
+            counted = self._mates.own_part(mask.flatten(), 0)
+            COUNTED_TOKENS.set(counted if len(counted) else None)  # `ModuleLayer` resets it
+        output = self.block(self.pieces.pop(), *others, **named)
+        self.pieces.append(_first(output))
+        return _moved(lambda _: stand_in, output)
+
+
+class Slicer:
+    """Cuts one copy of a layer, and makes its exchanges."""
+
+    def __init__(self, layer: nn.Module, name: str, plan: ParallelPlan, mates: Mates, borders: Borders) -> None:
+        """Give `layer` this position's slices in place of its weights, which stay as they are, and wrap its modules."""
+        self._name = name
+        self._mates = mates
+        self._borders = borders
+        self._styles = {module: plan.style_of(path) for path, module in layer.named_modules(prefix=name)}
+        self._is_on_pieces = self._styles[layer] == SEQUENCE
+        self._is_of_transformers = isinstance(layer, ModuleLayer)
+        self._shape: tuple[int, ...] | None = None  # of all tokens, while the layer runs
+        split_backward.split_linears(layer)
+        for module, style in self._styles.items():
+            self._add_exchanges(module, style, layer)
+        self._cut_weights(layer, plan)
+        if self._is_on_pieces and isinstance(layer, ModuleLayer):
+            swap = layer.wrap_module(partial(_Swap, mates if EXPERTS in self._styles.values() else None))
+            _wrap(layer, self._past_shell, swap)
+        if self._is_on_pieces:
+            self._gather_for_children(layer, is_mixture=False)
+        if mates.tensor > 1:
+            _wrap(layer, self._between_borders)
+
+    def _cut_weights(self, layer: nn.Module, plan: ParallelPlan) -> None:
+        """Replace parameters and buffers, among which are frozen weights, by new ones with this position's slices."""
+        replaced: dict[torch.Tensor, Any] = {}
+        for path, module in layer.named_modules(prefix=self._name):
+            for key, whole in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
+                values = whole.detach()
+                if part := plan.slice_of(f"{path}.{key}", whole.shape, self._mates.degrees, self._mates.position):
+                    values = part.view_in(values).reshape(part.shape_of(whole.shape)).clone()
+                table = module._parameters if key in module._parameters else module._buffers
+                new = nn.Parameter(values, whole.requires_grad) if isinstance(whole, nn.Parameter) else values
+                table[key] = replaced.setdefault(whole, new)
+
+    def _add_exchanges(self, module: Any, style: str, layer: nn.Module) -> None:
+        """Wrap a module as its style asks, while it has its whole weights."""
+        mates = self._mates
+        if style in (*ROWS, SPLIT_INPUT):
+            linear = next((part for part in module.modules() if isinstance(part, nn.Linear)), None)  # under any adapter
+            if linear is None:
+                raise ConfigError("model", f"layer {self._name}", f"only an nn.Linear can have the style {style}")
+            linear.forward = partial(split_backward.product_with, linear)
+            _wrap(module, self._through_rows, linear, style == SPLIT_INPUT)
+        elif style == GATHERED:
+            _wrap(layer if self._borders.gives_own_logits else module, self._gather_columns, len(module.weight))
+        elif style == EMBEDDING:
+            held = mates.own_range(len(module.weight))
+            module.padding_idx = held.index(module.padding_idx) if module.padding_idx in held else None
+            _wrap(module, vocabulary.look_up, mates, len(module.weight))
+        elif style == EXPERTS:
+            if "num_experts" not in vars(module):
+                why = "its module of experts lacks the attribute num_experts; if it has an adapter, leave that out"
+                raise ConfigError("model", f"layer {self._name}", why)
+            _wrap(module, self._through_experts, module.num_experts)
+            module.num_experts = len(part_of(module.num_experts, mates.size, mates.position))
+        elif isinstance(module, KeyedDropout) and self._is_on_pieces:
+            _wrap(module, self._through_dropout, module)
+
+    def _gather_for_children(self, parent: nn.Module, *, is_mixture: bool) -> None:
+        """Give all tokens to those modules in one on pieces that need them, or that may mix tokens, as Mamba's do."""
+        for child in parent.children():
+            style = self._styles[child]
+            inside = {self._styles[part] for part in child.modules()}
+            if style in (EXPERTS, *ROWS):
+                continue
+            if EXPERTS in inside or isinstance(child, nn.ModuleList | nn.ModuleDict):
+                self._gather_for_children(child, is_mixture=is_mixture or EXPERTS in inside)
+            elif inside & MATRICES or ([*child.children()] and not is_mixture):
+                _wrap(child, self._on_all_tokens, style not in COLUMNS)
+
+    # -- pieces ----------------------------------------------------------------------------------------------------
+
+    def _all_tokens(self) -> tuple[int, ...]:
+        if self._shape is None:
+            raise ConfigError("model", f"layer {self._name}", OWN_CHECKPOINT)
+        return self._shape
+
+    def _piece_of(self, x: torch.Tensor) -> torch.Tensor:
+        return self._mates.own_part(x.reshape(1, -1, x.shape[-1]), 1)
+
+    def _whole_of(self, piece: torch.Tensor) -> torch.Tensor:
+        shape = self._all_tokens()
+        return self._mates.all_gather(piece.flatten(0, -2), 0, prod(shape)).view(*shape, -1)
+
+    def _to_pieces(self, value: Any) -> Any:
+        self._shape = tuple(_first(value).shape[:-1])
+        value = self._with_routers(partial(self._mates.own_part, dim=1), value)
+        return _moved(lambda x: self._piece_of(x).clone(), value)  # a view would keep all tokens alive
+
+    def _to_whole(self, value: Any) -> Any:
+        gather = partial(self._mates.all_gather, dim=1, length=prod(self._all_tokens()))
+        return _moved(self._whole_of, self._with_routers(gather, value))
+
+    def _with_routers(self, move: Move, value: Any) -> Any:
+        """Apply `move` to the routers' logits, (routers, tokens, experts), if a layer of transformers passes any."""
+        if not (self._is_of_transformers and isinstance(value, tuple)):
+            return value
+        passed = Activations(*value)
+        return value if passed.router_logits is None else (*passed._replace(router_logits=move(passed.router_logits)),)
+
+    # -- in place of `forward` -------------------------------------------------------------------------------------
+
+    def _between_borders(self, forward: Forward, x: Any) -> Any:
+        """Call the layer, and convert its input and output where it computes otherwise than the border has them."""
+        takes_piece, gives_piece, _ = self._borders
+        x, self._shape = x if takes_piece else (x, None)
+        try:
+            if takes_piece != self._is_on_pieces:
+                x = self._to_whole(x) if takes_piece else self._to_pieces(x)
+            output = forward(x)
+            if gives_piece != self._is_on_pieces:
+                output = self._to_pieces(output) if gives_piece else self._to_whole(output)
+            return (output, self._shape) if gives_piece else output
+        finally:
+            self._shape = None
+
+    def _past_shell(self, swap: _Swap, forward: Forward, x: Any) -> Any:
+        """Show the model around a block a stand-in for all tokens, from whose shape it makes masks and positions."""
+        piece = _first(x)
+        swap.pieces.append(piece)
+        output = forward(_moved(lambda _: piece.new_zeros(()).expand(*self._all_tokens(), piece.shape[-1]), x))
+        return _moved(lambda _: swap.pieces.pop(), output)
+
+    def _on_all_tokens(self, gives_piece: bool, forward: Forward, /, *arguments: Any, **named: Any) -> Any:
+        """Call a module with all tokens in place of the piece that is its first argument."""
+        piece = (*arguments, *named.values())[0]
+        if arguments:
+            output = forward(self._whole_of(piece), *arguments[1:], **named)
+        else:
+            output = forward(**named | {next(iter(named)): self._whole_of(piece)})
+
+        def as_given(x: torch.Tensor) -> torch.Tensor:
+            is_whole = x.shape[:-1] == self._shape  # unless a product by rows has scattered it
+            return (self._piece_of(x) if is_whole else x).reshape(*piece.shape[:-1], x.shape[-1])
+
+        return _moved(as_given, output) if gives_piece else output
+
+    def _through_rows(self, linear: nn.Linear, splits_input: bool, forward: Forward, x: torch.Tensor) -> torch.Tensor:
+        """Sum the positions' products, and add the bias once."""
+        mates = self._mates
+        part = forward(mates.own_part(x, -1) if splits_input else x)
+        total = mates.reduce_scatter(part.flatten(0, -2), 0)[None] if self._is_on_pieces else mates.all_reduce(part)
+        return total if linear.bias is None else total + linear.bias
+
+    def _gather_columns(self, length: int, forward: Forward, x: Any) -> Any:
+        if self._borders.gives_own_logits and torch.is_grad_enabled():
+            return forward(x)
+        return _moved(partial(self._mates.all_gather, dim=-1, length=length), forward(x))
+
+    def _through_experts(self, num_experts: int, forward: Forward, *arguments: Any, **named: Any) -> torch.Tensor:
+        """Send tokens to their experts; of those that several positions have, each sends a part."""
+        mates = self._mates
+        given = (*arguments, *named.values())
+        if self._is_on_pieces or mates.tensor == 1:
+            return mates.through_experts(forward, num_experts, *given)
+        part = mates.through_experts(forward, num_experts, *(mates.own_part(x, 0) for x in given))
+        return mates.all_gather(part, 0, len(given[0]))
+
+    def _through_dropout(self, dropout: KeyedDropout, forward: Forward, x: torch.Tensor) -> torch.Tensor:
+        """Drop from a piece what one worker would drop from its tokens."""
+        shape = self._all_tokens()
+        is_piece = x.shape[:-1].numel() == len(self._mates.own_range(prod(shape)))
+        if not (is_piece and dropout.training and dropout.p and dropout.streams):
+            return forward(x)
+        kept = self._piece_of(forward(x.new_ones(()).expand(*shape, x.shape[-1]))) != 0
+        return x * kept.view_as(x) * (1 / (1 - dropout.p) if dropout.p < 1 else 0.0)

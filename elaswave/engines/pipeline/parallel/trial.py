@@ -1,0 +1,119 @@
+"""Compares a group's slices with the whole layers before the training, so that a wrong plan never trains.
+
+Threads play the positions, on the host, with noise in the weights. Gradients follow from the outputs; see `mates`.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from threading import Barrier, BrokenBarrierError
+from typing import Any
+
+import torch
+from torch import nn
+
+from elaswave.base.degrees import Degrees
+from elaswave.communicator.spans import Messages
+from elaswave.engines.pipeline.layers.attributes import attributes_of
+from elaswave.engines.pipeline.layers.copying import copy_of
+from elaswave.engines.pipeline.layers.modules import cast, tensors_in
+from elaswave.engines.pipeline.layers.spec import EAGER, FROZEN, MODEL_ERRORS, marked
+from elaswave.engines.pipeline.parallel.group import Mates
+from elaswave.engines.pipeline.parallel.plan import ParallelPlan
+from elaswave.engines.pipeline.parallel.sharding import Borders, Slicer
+from elaswave.errors import ConfigError
+
+TOLERANCE = 1e-3  # of each value, relative to the mean magnitude in its tensor
+ATTEMPTS = 3  # with other noise, as rounding may make a router choose another expert
+EXCHANGE_TIMEOUT_S = 600
+REMEDY = "correct its plan, or leave out parallelism.tensor and parallelism.expert"
+
+
+def in_lockstep[T](group: Sequence[Mates], work: Callable[[int], T]) -> list[T]:
+    """Call `work` for each position of a group, in threads that exchange in memory, and return the results."""
+    barrier = Barrier(len(group), timeout=EXCHANGE_TIMEOUT_S)
+    posted: dict[int, dict[int, torch.Tensor]] = {}
+
+    def shift(position: int, sends: Messages, receives: Messages) -> None:
+        posted[position] = dict(sends)
+        barrier.wait()
+        for peer, tensor in receives:
+            tensor.copy_(posted[peer][position].view_as(tensor))
+        barrier.wait()
+
+    def run(position: int) -> T:
+        group[position].shift = partial(shift, position)
+        try:
+            return work(position)
+        except BaseException:
+            barrier.abort()
+            raise
+
+    with ThreadPoolExecutor(len(group)) as threads:
+        calls = [threads.submit(run, position) for position in range(len(group))]
+    # The cause of a failure comes before its echoes.
+    return [call.result() for call in sorted(calls, key=lambda x: isinstance(x.exception(), BrokenBarrierError))]
+
+
+@torch.no_grad()
+def compare_slices(
+    layers: Iterable[tuple[str, nn.Module, Borders]], plan: ParallelPlan, degrees: Degrees, inputs: Any
+) -> None:
+    """Raise ConfigError unless a group computes what these layers do, whose weights are changed.
+
+    A layer is skipped if it is like an earlier one, and keeps the shape of its input.
+    """
+    x = cast(inputs, torch.float32)
+    repeatable = set[str]()
+    with torch.random.fork_rng(devices=[]), torch.compiler.set_stance(EAGER):
+        torch.default_generator.manual_seed(0)
+        for name, layer, borders in layers:
+            if (kind := _kind_of(name, layer, plan)) in repeatable:
+                continue
+            output = _compared_output(name, layer.eval(), borders, plan, degrees, x)
+            if [part.shape for part in tensors_in(output)[:1]] == [part.shape for part in tensors_in(x)[:1]]:
+                repeatable.add(kind)
+            x = output
+
+
+def _kind_of(name: str, layer: nn.Module, plan: ParallelPlan) -> str:
+    """Describe a layer's modules, switches and styles; not its numbers, among which is its place in the model."""
+    switches = {path: value for path, value in attributes_of(layer).items() if isinstance(value, bool | str)}
+    paths = dict((*layer.named_modules(prefix=name), *layer.named_parameters(prefix=name)))
+    return repr((layer, switches, [plan.style_of(path) for path in paths]))
+
+
+def _compared_output(name: str, *trial: Any) -> Any:
+    """Return a whole layer's output; raise ConfigError if its slices give another in all attempts of `_try_layer`."""
+    problem = ""
+    for _ in range(ATTEMPTS):
+        output, problem = _try_layer(name, *trial)
+        if not problem:
+            return output
+    raise ConfigError("model", f"layer {name}", f"when a group cuts it, it {problem}; {REMEDY}")
+
+
+def _try_layer(
+    name: str, layer: nn.Module, borders: Borders, plan: ParallelPlan, degrees: Degrees, x: Any
+) -> tuple[Any, str]:
+    """Return the output of a whole layer, and what is wrong with that of its slices."""
+    for weight in (*layer.parameters(), *marked(layer, FROZEN).values()):  # small values would hide a wrong cut
+        weight.data = weight + (torch.rand_like(weight) - 0.5) * (weight.shape[-1] ** -0.5 if weight.dim() > 1 else 0.1)
+    expected = layer(cast(x, torch.float32))  # before the copies, as the first call may install hooks
+    group = [Mates(degrees, position) for position in range(degrees.group_size)]
+    copies = [copy_of(layer, lambda same: same, shares_buffers=True) for _ in group]
+    try:
+        for mates, copied in zip(group, copies, strict=True):
+            Slicer(copied, name, plan, mates, borders)
+        outputs = in_lockstep(group, torch.no_grad()(lambda position: copies[position](cast(x, torch.float32))))
+        pairs = [pair for output in outputs for pair in zip(tensors_in(output), tensors_in(expected), strict=True)]
+    except ConfigError:
+        raise
+    except MODEL_ERRORS as error:
+        return expected, f"fails with {type(error).__name__}: {error}"
+    return expected, "" if all(_is_close(*pair) for pair in pairs) else "computes other values"
+
+
+def _is_close(values: torch.Tensor, expected: torch.Tensor) -> bool:
+    margin = TOLERANCE * float(expected.float().nan_to_num(0.0, 0.0, 0.0).abs().mean())
+    return values.shape == expected.shape and torch.allclose(values, expected, rtol=TOLERANCE, atol=margin)

@@ -1,0 +1,1 @@
+"""The parts of a step's phases, which `step` calls in order."""

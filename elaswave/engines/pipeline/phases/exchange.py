@@ -1,0 +1,183 @@
+"""The process groups of a pipeline, and the exchange of activations and snapshot gradients between single devices."""
+
+from collections.abc import Sequence
+from typing import NamedTuple, NoReturn
+
+from elaswave.base.device import CPU
+from elaswave.communicator.group import Group
+from elaswave.communicator.spans import Messages
+from elaswave.communicator.torch_group import TorchGroup
+from elaswave.core.collective_backend import Via
+from elaswave.core.member import Member
+from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.phases.open_step import LocalSchedule, OpenStep
+from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
+from elaswave.engines.pipeline.shards.buckets import BucketKey
+from elaswave.engines.pipeline.shards.sharded_state import ShardedState
+from elaswave.state.zero.optimizer import DeviceOptimizer
+from elaswave.state.zero.stepper import Update
+lazy from elaswave.engines.pipeline.phases.unsharded_steps import WholeSteps
+
+MATES = "mates"  # the group of workers that compute this worker's layers together
+
+
+class HeldBucket(NamedTuple):
+    """A bucket of this worker, with its `number` in the plan, and the `members` that hold it, which form `group`."""
+
+    number: int
+    key: BucketKey
+    members: Sequence[int]
+    group: Group
+
+
+def bucket_group(number: int) -> str:
+    return f"bucket {number}"
+
+
+class Exchange:
+    """Knows with whom this worker exchanges tensors under the present plan, and by which backend."""
+
+    def __init__(
+        self, member: Member, stage: Stage, planner: OnlinePlanner, state: ShardedState, open_step: OpenStep
+    ) -> None:
+        self._member = member
+        self._stage = stage
+        self._planner = planner
+        self._state = state
+        self._open_step = open_step
+        self._whole_steps: WholeSteps | None = None
+
+    def buckets(self) -> list[HeldBucket]:
+        """Return the buckets, flat buffers of weights, that this worker holds.
+
+        They are ordered so that neighbouring stages don't wait for each other in a chain.
+        """
+        member = self._member
+        plan = self._planner.present_plan
+        buckets = []
+        for number in sorted(range(len(plan.buckets)), key=lambda number: (number % 2, number % 4, number)):
+            bucket = plan.buckets[number]
+            if member.index in bucket.members:
+                has_all_members = len(bucket.members) == len(plan.worker_ids)
+                group = member.world() if has_all_members else member.communicator.group(bucket_group(number))
+                buckets.append(HeldBucket(number, bucket.units, bucket.members, group))
+        return buckets
+
+    def whole_steps(self) -> WholeSteps:
+        """Return what steps whole weights in the present layout, for an optimizer that needs them."""
+        shards = self._state.shards
+        if self._whole_steps is None or self._whole_steps.layout is not shards.layout:
+            self._whole_steps = WholeSteps(self._member, shards.optimizer.rule, shards.layout, self._stage.device)
+        return self._whole_steps
+
+    def groups_for_backend(self) -> list[Group]:
+        """Return the groups of workers that need a process group of NCCL or gloo.
+
+        These are the group of each bucket, and that of all members if tensors travel between single devices.
+        """
+        groups = [bucket.group for bucket in self.buckets()]
+        if self._stage.layers.mates.size > 1 and self._stage.held_layers:
+            groups.append(self._member.communicator.group(MATES))
+        return [*groups, self._member.world()] if self._sends_updates() or self._sends_activations() else groups
+
+    def _sends_updates(self) -> bool:
+        """Return whether shards are updated on a device, from which updates then go to the holders of snapshots."""
+        return isinstance(self._state.shards.optimizer, DeviceOptimizer) and self._member.config.snapshot.copies > 0
+
+    def _sends_activations(self) -> bool:
+        """Return whether any member sends activations from a device to another stage, or within its group."""
+        plan = self._planner.present_plan
+        return self._stage.device != CPU and (plan.has_transfers or plan.degrees.group_size > 1)
+
+    def is_all_to_all(self, group: Group) -> bool:
+        """Return whether a group is one whose members compute their layers together."""
+        plan = self._planner.present_plan
+        mates = plan.group_of(plan.index_of(group.members[0]))
+        return len(mates) > 1 and group.members == plan.worker_ids[mates.start : mates.stop]
+
+    def shift_among_mates(self, sends: Messages, receives: Messages) -> None:
+        """Send and receive within this worker's group; on a device, results are valid only after a `confirm`."""
+        group = self._member.communicator.group(MATES)
+        began = self._stage.timer.now()
+        if (device := sends[0][1].device) == CPU:
+            group.shift(sends, receives)
+        else:
+            backend = self._member.collective_backend
+            backend.order(self._member.world(), None, device, lambda via: via(group).shift(sends, receives))
+        self._stage.timer.skip_since(began)
+
+    def interrupt(self, error: Exception) -> NoReturn:
+        """Make all members repeat the step, as an exchange between devices has failed."""
+        self._member.collective_backend.interrupt(self._member.world(), error)
+
+    def partners_in(self, group: Group) -> list[int]:
+        """Return the ranks of a group with which this worker exchanges activations, updates or whole weights."""
+        if group.members != self._member.world().members:
+            return []
+        pairs = self._planner.present_plan.routes()
+        # The rest of an interrupted step may take other routes.
+        pairs |= {(each.sender, each.receiver) for each in self._open_step.local_schedule.transfers}
+        if self._sends_updates():
+            rounds = self._state.shards.snapshots.hops(self._planner.present_plan.domains)
+            pairs |= {(hop.sender, hop.receiver) for hops in rounds for hop in hops}
+        if self._state.shards.optimizer.rule.wholes:
+            pairs |= self.whole_steps().routes()
+        return sorted({member for pair in pairs if group.rank in pair for member in pair} - {group.rank})
+
+    def choose_transport(self) -> bool:
+        """Switch to NCCL before any passes, and return whether activations must go through the host. Collective.
+
+        A large job waits until NCCL has formed, and so does one with tensor or expert groups.
+        """
+        if not self._sends_activations():
+            return False
+        member = self._member
+        has_mates = self._stage.layers.mates.size > 1
+        member.collective_backend.choose(
+            member.world(), self.groups_for_backend(), self._stage.device, has_mates=has_mates
+        )
+        return self._device_group() is None
+
+    def _device_group(self) -> Group | TorchGroup | None:
+        """Return the group of all members if it can send device tensors directly by now; otherwise None."""
+        device = self._stage.device
+        group = self._member.collective_backend.present(self._member.world(), device)
+        return group if group.device == device else None
+
+    def device_messages(self, local_schedule: LocalSchedule) -> DeviceMessages | None:
+        """Return what sends and receives activations between devices; None if the built-in transport does."""
+        if not self._sends_activations() or (device_group := self._device_group()) is None:
+            return None
+        world = self._member.world()
+        stream = self._stage.message_stream
+        assert stream is not None
+        transfers = local_schedule.transfers
+        return DeviceMessages(transfers, world, stream, shift=device_group.shift, interrupt=self.interrupt)
+
+    def send_update_between_devices(self, update: Update) -> None:
+        """Send a shard's update to its holders, by NCCL if that has formed, and wait for the updates of others."""
+        member = self._member
+        world = member.world()
+        shards = self._state.shards
+        device = self._stage.device
+        gradients = self._stage.gradients
+        assert isinstance(shards.optimizer, DeviceOptimizer)
+        host_copies = shards.optimizer.host_copies
+        largest = max(map(shards.layout.size, range(shards.layout.num_shards)))
+        has_replicas = any(
+            bucket.group.size > 1 for bucket in self.buckets()
+        )  # or else the sums may be the update itself
+
+        def send(backend_of: Via) -> None:
+            lend = gradients.lend() if has_replicas else lambda _: None
+            arrived = shards.snapshots.send_update_on_device(
+                update, largest, self._planner.present_plan.domains, backend_of(world).shift, lend, host_copies
+            )
+            if has_replicas:
+                gradients.take_back(arrived)
+
+        member.collective_backend.order(world, self.groups_for_backend(), device, send)
+        if world.size > 1:  # a barrier follows, which says that the updates are here
+            member.await_device()
+        member.collective_backend.prove(world)

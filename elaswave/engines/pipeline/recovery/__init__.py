@@ -1,0 +1,1 @@
+"""What follows a change of members: `reports`, then `origin`, `restore` and `remaining_work`."""

@@ -1,0 +1,255 @@
+"""Bring the sharded state into the layout of a new view: start to transfer the version that `origin` chooses.
+
+The old layout is only read. Until every member has proved that its part of the new layout has arrived, another fault
+goes back to the old one. If replacements take the very places of failed workers, there is no new layout: survivors keep
+their shards and snapshots, and send only what was lost.
+"""
+
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import torch
+
+from elaswave.base.allocation import allocate
+from elaswave.base.device import CPU
+from elaswave.base.ranges import count, join
+from elaswave.communicator.reports import gather_json
+from elaswave.core.member import Member
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.phases.rescaling import adopt_scales
+from elaswave.engines.pipeline.recovery.origin import Origin, OriginChooser, make_empty_shards, planned_layout
+from elaswave.engines.pipeline.recovery.remaining_work import RemainingWork, find_remaining_work
+from elaswave.engines.pipeline.recovery.reports import RecoveryReports, discard_damaged_weights
+from elaswave.engines.pipeline.registered import RegisteredOptimizer
+from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
+from elaswave.engines.pipeline.shards.local_shards import LocalShards
+from elaswave.engines.pipeline.shards.migration import Migration, send_sums_to_owners
+from elaswave.engines.pipeline.shards.sharded_state import ShardedState
+from elaswave.state.zero.interleaved_layout import diff, route, supply
+from elaswave.state.zero.remap import NO_TARGET, Part, Remap
+from elaswave.state.zero.snapshot_ring import is_swap
+from elaswave.state.zero.snapshots import Placements
+
+WEIGHTS_TAG = 0x5A03
+SUMS_TAG = 0x5A04
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Restored:
+    """The result of phase RESTORE: the new layout, the migration that fills it, and the remaining work of the step.
+
+    Attributes:
+        source: this worker's part of the layout that the state comes from, if it has one.
+        commits_step: a failure interrupted the restored step after its vote, and this recovery commits it on some
+            member.
+        is_intact: members need not wait for each other, as all come to the same result.
+    """
+
+    shards: LocalShards
+    source: LocalShards | None
+    version: int
+    digest: int
+    weight_digests: tuple[int, ...]
+    migration: Migration
+    remaining_work: RemainingWork
+    commits_step: bool
+    is_intact: bool
+
+
+class UnitReport(NamedTuple):
+    """The units whose weights a worker lacks, and those that have moved away from it with their sums set aside."""
+
+    lacking: list[int]
+    set_aside: list[int]
+
+
+class Restorer:
+    """Restores this worker's state in one recovery, for the planner's present plan; `thread` migrates it."""
+
+    def __init__(
+        self,
+        member: Member,
+        stage: Stage,
+        optimizer: RegisteredOptimizer,
+        planner: OnlinePlanner,
+        state: ShardedState,
+        thread: Executor,
+    ) -> None:
+        self._member = member
+        self._stage = stage
+        self._rule = optimizer.rule
+        self._batches = optimizer.model.batches
+        self._planner = planner
+        self._plan = planner.present_plan
+        self._state = state
+        self._thread = thread
+
+    def restore(self, chooser: OriginChooser, *, is_intact: bool = False) -> Restored:
+        """Recover this worker's state after the members have changed, and return what it needs to continue the step.
+
+        This chooses the state to restore, builds the worker's new layers, fetches their weights, and prepares the
+        background migration of the optimizer's state. When all is intact, no digests are computed here, as the next
+        vote verifies the whole state in any case.
+        """
+        stage = self._stage
+        # 1. Agree on the version. All below follows from it and the plan, so members needn't compare their results.
+        new_number = self._state.next_number(self._member.entered_epoch)
+        reports, origin, weight_digests = chooser.choose(new_number, is_intact)
+        # 2. Make room for it beside the old layout, which another failure goes back to.
+        if origin.filled is not None:
+            shards = origin.filled
+        elif self._keeps_layout(reports, origin):
+            shards = self._shards_in_kept_layout(origin)
+        else:
+            shards = self._empty_shards(new_number)
+        shards.inexact = _inexact_placements(shards, reports.trial_digests)
+        for earlier in self._state.kept_shards():
+            if earlier is not shards:
+                earlier.optimizer.free_device()  # transfers read the copy on the host
+        # 3. Find what is left of the step. The weights are checked first, as damaged ones spoil everyone's sums.
+        index = self._member.index
+        had_damaged_weights = not origin.is_intact and discard_damaged_weights(
+            self._member, stage, origin.version, weight_digests
+        )
+        scales = adopt_scales(self._member, origin.scalars)
+        remaining_work = find_remaining_work(
+            replace(self._plan, tasks=self._plan.first_tasks(self._batches.course.micro_batches(origin.version + 1))),
+            index,
+            reports.computed_work,
+            origin.version,
+            costs=self._planner.costs,
+            speeds=self._planner.speeds(self._plan),
+            had_damaged_weights=had_damaged_weights,
+            scales=scales,
+        )
+        if remaining_work.discards_sums:
+            stage.gradients.forget_records()  # the next attempt zeroes those sums that the new plan keeps
+        # 4. Build the new layers, and wait for their weights: nothing else is needed to compute again.
+        units = [bucket.units for bucket in self._plan.buckets if index in bucket.members]
+        stage.hold(self._plan.layers[index], units, origin.version)
+        weight_bytes, set_aside = self._fetch_weights(origin)
+        # 5. The optimizer's state is first needed for the update, so it migrates behind the passes.
+        assert origin.announced_digest is not None
+        return Restored(
+            shards=shards,
+            source=origin.source,
+            version=origin.version,
+            digest=origin.announced_digest,
+            weight_digests=weight_digests,
+            migration=self._make_migration(shards, origin, set_aside, weight_bytes),
+            remaining_work=remaining_work,
+            commits_step=reports.is_uncommitted_somewhere(origin.version),
+            is_intact=origin.is_intact,
+        )
+
+    def _keeps_layout(self, reports: RecoveryReports, origin: Origin) -> bool:
+        """Return whether survivors can keep their shards, as each replacement takes exactly its predecessor's place.
+
+        All members come to the same answer.
+        """
+        offers = [reports.offers[worker_id] for worker_id in self._plan.worker_ids]
+        holders = self._plan.holders(self._member.config.snapshot.copies)
+        return (
+            not reports.damaged
+            and is_swap(offers, holders, origin.layout_number, origin.version)
+            and origin.layout == planned_layout(self._member.config, self._stage, self._plan)
+        )
+
+    def _shards_in_kept_layout(self, origin: Origin) -> LocalShards:
+        """Return this worker's shards in a layout that stays: a survivor's own ones, or empty ones to be filled."""
+        if origin.source is None or not origin.source.is_verified:
+            return self._empty_shards(origin.layout_number)
+        origin.source.resume_at(
+            origin.version, self._plan.worker_ids, self._plan.holders(self._member.config.snapshot.copies)
+        )
+        return origin.source
+
+    def _empty_shards(self, number: int) -> LocalShards:
+        return make_empty_shards(self._member, self._stage, self._rule, self._plan, number)
+
+    # -- weights: needed at once --------------------------------------------------------------------------------
+
+    def _fetch_weights(self, origin: Origin) -> tuple[int, dict[str, list[int]]]:
+        """Give every worker the weights that it lacks for its new layers, from the old shards. Collective.
+
+        Returns the bytes received here. It also returns, by worker id, the units (layers or tied weights) that have
+        moved away from that worker, and for which it still has gradient sums.
+        """
+        stage = self._stage
+        weights = stage.weights
+        bounds = stage.layers.parameter_table.unit_bounds
+        lacking = weights.missing_units(origin.version)
+        reports = gather_json(self._member.world(), UnitReport(lacking, sorted(stage.gradients.set_aside)))
+        rows = {worker_id: UnitReport(*row) for worker_id, row in zip(self._plan.worker_ids, reports, strict=True)}
+        set_aside = {worker_id: row.set_aside for worker_id, row in rows.items()}
+        wanted = {worker_id: join(sorted(bounds[unit] for unit in row.lacking)) for worker_id, row in rows.items()}
+        if not any(wanted.values()):
+            return 0, set_aside
+        own_ranges = wanted[self._member.client.worker_id]
+        target = Part(ranges=own_ranges, tensors={"master": allocate(count(own_ranges), weights.dtype)})
+        plan = supply(origin.layout, origin.holders, wanted)
+        kinds = {"master": weights.dtype}
+        remap = Remap(self._member.world(), plan, origin.parts, target, kinds=kinds, tag=WEIGHTS_TAG)
+        remap.start().finish()
+        sizes = [bounds[unit][1] - bounds[unit][0] for unit in lacking]
+        for unit, values in zip(lacking, target.tensors["master"].split(sizes), strict=True):
+            weights.put(unit, values, origin.version)
+        return remap.bytes_received, set_aside
+
+    # -- shards and sums: needed at the end of the step ---------------------------------------------------------
+
+    def _make_migration(
+        self, shards: LocalShards, origin: Origin, set_aside: Mapping[str, Sequence[int]], weight_bytes: int
+    ) -> Migration:
+        """Prepare the background transfer of the optimizer's shards from `origin` into the new layout.
+
+        Gradient sums of layers that workers no longer hold (`set_aside`: their units, by worker id) start on their way
+        at once. `weight_bytes` were received already, and are only reported.
+        """
+        index_of = {worker_id: index for index, worker_id in enumerate(self._plan.worker_ids)}
+        placements = ((shard, index_of[holder]) for shard, holders in enumerate(origin.holders) for holder in holders)
+        kept_snapshots = set(placements if shards.layout_number == origin.layout_number else ())
+        sums_remap, sums_target = send_sums_to_owners(self._stage, self._member.world(), shards, set_aside, SUMS_TAG)
+        return Migration(
+            shards,
+            origin.version,
+            self._thread,
+            scalars=origin.scalars,
+            shard_remap=self._remap_shards(shards, origin) if origin.filled is None else None,
+            sums_remap=sums_remap,
+            sums_target=sums_target,
+            weight_bytes=weight_bytes,
+            kept_snapshots=kept_snapshots,
+            new_memory=_unfilled_memory(shards, origin, kept_snapshots),
+        )
+
+    def _remap_shards(self, shards: LocalShards, origin: Origin) -> Remap:
+        """Prepare the transfer of optimizer state from the old shards to the new; who keeps its shard only sends."""
+        move = origin.layout, shards.layout, origin.holders, self._plan.worker_ids
+        if shards is origin.source:
+            plan, target = diff(*move), NO_TARGET
+        else:
+            plan = route(*move)
+            target = Part(ranges=shards.layout.ranges(shards.index), tensors=shards.optimizer.staging().tensors)
+        background = self._member.config.elasticity.background_migration
+        kinds = shards.optimizer.rule.schema.kinds
+        return Remap(self._member.world(), plan, origin.parts, target, kinds=kinds, low_priority=background)
+
+
+def _inexact_placements(shards: LocalShards, trial_digests: Mapping[str, int]) -> frozenset[tuple[int, int]]:
+    """Return the snapshots, as (shard, holder), whose holders round an optimizer's step differently from the owner."""
+    results = [trial_digests[worker_id] for worker_id in shards.owners]
+    placements = ((shard, holder) for shard, holders in enumerate(shards.snapshots.holders) for holder in holders)
+    return frozenset((shard, holder) for shard, holder in placements if results[shard] != results[holder])
+
+
+def _unfilled_memory(shards: LocalShards, origin: Origin, kept_snapshots: Placements) -> list[torch.Tensor]:
+    """Return the buffers that the migration fills here; none with a device, for which they are pinned at once."""
+    if shards is origin.source or shards.optimizer.device != CPU:
+        return []
+    if origin.filled is not None:  # only a job's sole worker can put its snapshot off, as nobody sends it one
+        return [copy.other_slot.raw for shard, copy in shards.snapshots.copies.items() if shard == shards.index]
+    copies = [copy for shard, copy in shards.snapshots.copies.items() if (shard, shards.index) not in kept_snapshots]
+    return [shards.optimizer.staging().raw, *(copy.other_slot.raw for copy in copies)]

@@ -1,0 +1,389 @@
+"""Writes and loads a pipeline's checkpoints. Each worker saves a copy of its own shard, so that training can go on."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+
+from elaswave.base.degrees import Degrees
+from elaswave.base.device_copies import Wait
+from elaswave.base.tensor_blocks import Scalars, ShardSlot
+from elaswave.config import DENORMALS_MARK, Denormals, settings_in
+from elaswave.core.checkpoints import agree_on_origin, find_undamaged, writers_of
+from elaswave.core.denormals import choose_denormals
+from elaswave.core.member import Member
+from elaswave.core.same_training import changed_settings, optimizer_settings, why_other_training
+from elaswave.core.shared_reads import read_once
+from elaswave.engines.pipeline.data.position import describe_sources, resumed_course
+from elaswave.engines.pipeline.data.sample_schedule import Course, plan_course
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.registered import RegisteredOptimizer
+from elaswave.engines.pipeline.shards.gradients import first_scales
+from elaswave.engines.pipeline.shards.local_shards import LocalShards
+from elaswave.engines.pipeline.shards.sharded_state import ShardedState
+from elaswave.errors import ConfigError
+from elaswave.run.event_fields import Placed
+from elaswave.run.events import Severity
+from elaswave.run.telling import tell, tell_warning
+from elaswave.state import weight_shards as slices
+from elaswave.state.checkpoint import folders, migrate
+from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.manifests import SEED_SETTING, Manifest, changes_in, check_manifest, read_manifest
+from elaswave.state.numerics.digests import combine
+from elaswave.state.zero.interleaved_layout import Layout
+from elaswave.state.zero.remap import Part
+from elaswave.state.zero.schema import FRESH, MASTER
+lazy from elaswave.state.checkpoint import export  # imports torch's compiler
+lazy from elaswave.state.checkpoint.recutting import read_shard, scalars_for
+lazy from elaswave.state.checkpoint.tensors import (
+    CheckpointPart,
+    is_begun,
+    pieces,
+    read_into,
+    read_table,
+    write,
+    write_parts,
+)
+
+if TYPE_CHECKING:
+    from elaswave.state.checkpoint.recutting import Read
+
+OWNER_BEGINS_S = 2.0  # a worker that has left the job with an error begins to write its own part within this time
+
+
+class ArrivingShard(NamedTuple):
+    """A shard that is still on its way from a device to the host."""
+
+    part: "CheckpointPart"  # noqa: UP037 (a field would resolve the lazy import)
+    shard: ShardSlot
+    arrived: torch.Event
+
+
+class ShardSaver:
+    """Gives this worker's shard to the job's checkpoints."""
+
+    def __init__(self, member: Member, state: ShardedState, optimizer: Callable[[], RegisteredOptimizer]) -> None:
+        """Prepare to write this worker's shard of the training state to checkpoints in the background."""
+        self._member = member
+        self._checkpoints = member.checkpoints
+        self._state = state
+        self._optimizer = optimizer
+        self._copy: ShardSlot | None = None  # the buffer from which the background thread writes
+        self._arriving: ArrivingShard | None = None  # a shard to be written once its copy to the host has ended
+        if self._checkpoints.are_on:
+            import_module("elaswave.state.checkpoint.tensors")  # takes a second, for which no step should wait
+
+    @property
+    def is_busy(self) -> bool:
+        return self._arriving is not None or self._checkpoints.is_writing
+
+    def save_if_due(self, *, is_anyone_busy: bool) -> None:
+        """Start to write the step that was just committed, if a checkpoint is due; `save_last` writes the last step.
+
+        If some member is still busy with the previous checkpoint, this one is skipped.
+        """
+        step = self._member.step
+        self._checkpoints.poll()
+        if not self._checkpoints.is_due(step) or step == self._member.config.training.steps:
+            return
+        if is_anyone_busy:
+            self._checkpoints.note_problem(step)
+        else:
+            self._member.body.save_when_settled(partial(self._save, step))
+
+    def save_last(self) -> None:
+        """Write the state after the last step, in the layout in which the job ends; every member calls it."""
+
+        def begin() -> None:
+            self._save(self._member.step)
+            self.await_arrival()
+
+        self._save_together(begin)
+
+    def save_parts(self, parts: Mapping[int, Part], layout: Layout, digest: int, scalars: Scalars) -> None:
+        """Write the last step from shards and snapshots, for members that can't restore it. Collective.
+
+        Each member gives some `parts` of the layout, by shard, and together they give all.
+        """
+        member = self._member
+
+        def write_served() -> None:
+            writers = writers_of(member, 0)
+            part_of = partial(self._part, member.step, layout, digest=digest, scalars=scalars, writers=writers)
+            if served := [(part_of(index=index), parts[index].tensors) for index in sorted(parts)]:
+                self._checkpoints.write(member.step, partial(write_parts, served))
+
+        self._save_together(write_served)
+
+    def _save_together(self, write_own: Callable[[], None]) -> None:
+        """Write the last step by `write_own`, unless it is saved already or not wanted. Collective."""
+        member = self._member
+        checkpoints = self._checkpoints
+        if not checkpoints.saves_at_end:
+            return
+        self.await_arrival()
+        if checkpoints.is_unsaved(member.step, member.world()):
+            # With checkpoints on, a job whose nodes don't share their folder is refused at its start.
+            is_shared = (
+                not checkpoints.keeps_only_last
+                or member.run_folder is None
+                or member.folder_trial.is_shared(
+                    member.world(), member.run_folder, checkpoints.patience.quiet_max_s / 4
+                )
+            )
+            checkpoints.write_last(member, write_own, member.world(), is_shared=is_shared)
+
+    def writer_before_failing(self) -> Callable[[], None] | None:
+        """Return what writes this worker's parts of the last step without the others; None if it lacks that step.
+
+        An error may end one worker after another, with recoveries in between. So all write the layout in which they
+        have committed the step, which they keep until a later one is verified.
+        """
+        shards = next((shards for shards in self._state.kept_shards() if shards.is_verified), None)
+        if shards is None or shards.optimizer.versions != (
+            self._member.step,
+        ):  # the error came in or behind the update
+            return None
+        return partial(self._write_before_failing, shards)
+
+    def _write_before_failing(self, shards: LocalShards) -> None:
+        """Write this worker's shard, and from its snapshots those of workers that have died."""
+        member = self._member
+        step = member.step
+        view = member.client.newest_view
+        digests = shards.digests[step]
+        own_shard, arrived = shards.optimizer.host_slot()
+        if arrived is not None:
+            arrived.synchronize()
+        writers = f"{view.lineage} {digests}"
+        part_of = partial(
+            self._part, step, shards.layout, digest=combine(digests), scalars=own_shard.scalars, writers=writers
+        )
+        outcome = self._checkpoints.write(step, partial(write, part_of(index=shards.index), own_shard.tensors))
+        alive = {*view.worker_ids(), member.client.worker_id}
+        for shard, copy in shards.snapshots.copies.items():
+            holders = (shards.owners[index] for index in (shard, *shards.snapshots.holders[shard]))
+            is_left_to_this = next(filter(alive.__contains__, holders), None) == member.client.worker_id
+            if outcome.part is None or shard == shards.index or not is_left_to_this:
+                continue
+            if step in copy.versions and shards.snapshot_digest(shard, step) == digests[shard]:
+                content = partial(_write_for_owner, part_of(index=shard), shards.part(shard, step), outcome)
+                outcome = self._checkpoints.write(step, content)
+
+    def poll_arrival(self) -> None:
+        """Start to write the checkpoint if its shard has arrived from the device by now; don't wait for it."""
+        if self._arriving is not None and self._arriving.arrived.query():
+            self.await_arrival()
+
+    def await_arrival(self, wait: Wait = torch.Event.synchronize) -> None:
+        """Wait until a checkpoint's shard has been copied from the device to the host, and start to write it."""
+        if self._arriving is not None:
+            part, shard, arrived = self._arriving
+            wait(arrived)
+            self._arriving = None
+            self._start_writing(part, shard)
+
+    def wait_saved(self, timeout_s: float | None) -> None:
+        self.await_arrival()
+        self._checkpoints.wait(timeout_s)
+        self._checkpoints.poll()
+
+    def _save(self, step: int) -> None:
+        """Begin this worker's part of a step's checkpoint; it is written as soon as the host has the shard."""
+        shards = self._state.shards
+        shard, arrived = shards.optimizer.host_slot()
+        writers = writers_of(self._member, shards.layout_number)
+        part = self._part(step, shards.layout, shards.index, combine(shards.digests[step]), shard.scalars, writers)
+        if arrived is None:
+            self._start_writing(part, shard)
+        else:
+            self._arriving = ArrivingShard(part, shard, arrived)
+            self.poll_arrival()
+
+    def _part(
+        self, step: int, layout: Layout, index: int, digest: int, scalars: Scalars, writers: str
+    ) -> CheckpointPart:
+        """Describe the part of a step's checkpoint that has the shard `index`; `digest` is the whole state's."""
+        model = self._optimizer().model
+        layers = model.stage.layers
+        if writes := self._member.body.writes(to_save=True):
+            digest = combine([digest, writes.change])
+        return CheckpointPart(
+            index=index,
+            writers=f"{writers} {digest}" if writes else writers,
+            spans=layers.parameter_table.named_spans(),
+            ranges=layout.ranges(index),
+            manifest=replace(
+                self._checkpoints.manifest(self._member, step, digest, layers.parameter_table.shapes()),
+                num_parts=layout.num_shards,
+                scalars=scalars,
+                model=model.description,
+                attention=model.stage.attention,
+                schedules=tuple(schedule.state_for(step) for schedule in self._optimizer().schedules),
+                place=model.batches.course.place_after(step),
+            ),
+            buffers=layers.script_modules.buffers(copies=True),
+            files=self._member.body.files() if index == 0 else {},
+            amend={MASTER: writes.applied_to} if writes else {},
+        )
+
+    def _start_writing(self, part: CheckpointPart, shard: ShardSlot) -> None:
+        """Write a shard in the background, from a copy if further steps will overwrite it."""
+        if part.manifest.step < self._member.config.training.steps:  # no step overwrites the last one
+            shard = self._copy_of(shard)
+        self._checkpoints.start_writing(part.manifest.step, partial(write, part, shard.tensors))
+
+    def _copy_of(self, shard: ShardSlot) -> ShardSlot:
+        """Copy a shard into a buffer that is reused from one checkpoint to the next, and return that buffer."""
+        if self._copy is None or (self._copy.kinds, self._copy.num_elements) != (shard.kinds, shard.num_elements):
+            self._copy = ShardSlot(shard.kinds, shard.num_elements)
+        self._copy.raw.copy_(shard.raw)
+        return self._copy
+
+
+def _write_for_owner(part: CheckpointPart, snapshot: Part, so_far: Outcome, final: Path) -> Outcome:
+    """Write a shard from its snapshot; if its owner has only left the job and writes it, return `so_far`."""
+    time.sleep(OWNER_BEGINS_S)
+    return so_far if is_begun(part, final) else write(part, snapshot.tensors, final)
+
+
+class ShardLoader:
+    """Finds the checkpoint that a job starts from, and reads this worker's shard of it."""
+
+    def __init__(self, member: Member, stage: Stage, optimizer: RegisteredOptimizer) -> None:
+        self._member = member
+        self._stage = stage
+        self._optimizer = optimizer
+
+    def find(self) -> Path | None:
+        """Return the checkpoint that the job starts from, if any. Collective: all members get the same one."""
+        origin = self._search(self._member.restart.checkpoint or self._member.config.checkpoint.resume)
+        if not self._member.restart.checkpoint:
+            self._member.checkpoints.begin_from(origin)
+        return origin
+
+    def _search(self, wanted: str) -> Path | None:
+        """Return the undamaged checkpoint that a value of `checkpoint.resume` leads to, if any. Collective."""
+        if not wanted:
+            return None
+        if wanted != folders.AUTO:
+
+            def newest(damage: folders.DamageCheck) -> Path:
+                return export.newest(wanted, damage) or folders.resolve(wanted, self._member.run_folder, damage)
+
+            return find_undamaged(self._member.world(), newest)
+        shapes = slices.whole_shapes(self._stage.layers.parameter_table.shapes())
+
+        def why_other(manifest: Manifest) -> str:
+            same_model = manifest.whole_shapes == shapes
+            seeds = manifest.place.seed, self._optimizer.model.batches.course.origin.seed
+            # Some scripts choose a new seed at each start, so an unfinished training goes on with its own.
+            if None not in seeds and seeds[0] != seeds[1] and manifest.step >= manifest.setting("training", "steps"):
+                return f"{SEED_SETTING} = {seeds[0]}, this run has {seeds[1]}"
+            return why_other_training(self._member, manifest, optimizer_settings(self._member), same_model=same_model)
+
+        member = self._member
+        find = partial(folders.find_resumable, member.config, member.run_folder, why_other, member.training_index)
+        return agree_on_origin(self._member, find_undamaged(self._member.world(), find))
+
+    def begin(self, course: Course, checkpoint: Path | None = None, run: str = "", news: Sequence[str] = ()) -> None:
+        """Let the job follow a course, and record its place; `run` has written the checkpoint that it comes from."""
+        course.config.check_ramp(course.origin.samples)
+        self._optimizer.model.follow(course)
+        if self._member.index != 0:
+            return
+        emit = partial(tell, self._member.recorder) if news else self._member.recorder.emit
+        emit(
+            Placed,
+            step=course.origin.step,
+            sources=course.sources(),
+            checkpoint=str(checkpoint.absolute()) if checkpoint else "",
+            run=run,
+            message=f"resumed after step {course.origin.step}: {'; '.join(news)}" if news else "",
+            severity=Severity.INFO if news else None,
+        )
+
+    def load(self, shards: LocalShards, folder: Path) -> tuple[int, int | None]:
+        """Fill this worker's new shard from a checkpoint, and return the checkpoint's step and digest.
+
+        The checkpoint may also be a universal one of DeepSpeed, for which the digest is None.
+        """
+        if (universal := export.newest(str(folder))) is not None:
+            return self._load_universal(shards, universal), None
+        manifest = read_manifest(folder)
+        self._member.checkpoints.set_origin(folder, manifest.step)
+        choose_denormals(self._member, Denormals(manifest.setting("training", "denormals")))
+        for schedule, state in zip(self._optimizer.schedules, manifest.schedules, strict=False):
+            schedule.adopt(state)
+        changed = check_manifest(manifest, self._member.config, folder)
+        model = self._optimizer.model
+        model.open_tasks(0)  # a restart may go on behind a switch whose data has come later
+        has_corpus = manifest.has_corpus(self._member.data_identity, self._member.config)
+        course = resumed_course(model.batches.course, manifest.place, folder, changed, has_data=has_corpus)
+        news = changes_in(settings_in(manifest.config), self._member.config.model_dump(mode="json"), ["parallelism"])
+        if not manifest.has_data(self._member.data_identity, self._member.config):
+            changed = (*changed, f"data.corpus = {self._member.data_identity!r}, was {manifest.corpus!r}")
+            news.append(describe_sources(course))
+        if "script" in self._member.checkpoints.code:  # which may have made its optimizer otherwise
+            options = changed_settings(self._member, manifest, optimizer_settings(self._member))
+            changed += tuple(text for text in options if text.startswith("optimizer."))
+        self.begin(course, folder, manifest.run, news)
+        if self._member.index == 0:
+            for text in changed:
+                message = f"resumed with another setting, results will differ: {text}"
+                tell_warning(self._member.recorder, message)
+            if warning := migrate.warning(manifest.rules):
+                tell_warning(self._member.recorder, warning)
+        target = shards.optimizer.staging()
+        spans = self._stage.layers.parameter_table.named_spans()
+        table = read_once(self._member.world(), partial(read_table, folder))
+        shapes = self._stage.layers.parameter_table.shapes()
+        if manifest.shapes.keys() != shapes.keys() and manifest.whole_shapes == slices.whole_shapes(shapes):
+            self._load_cut_otherwise(shards, manifest, partial(read_into, folder, table=table))
+            return manifest.step, None  # a digest depends on the order of the elements
+        read_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)), table)
+        shards.optimizer.adopt(manifest.step, manifest.scalars)
+        return manifest.step, int(manifest.digest, 16)
+
+    def _load_cut_otherwise(self, shards: LocalShards, manifest: Manifest, read: Read) -> None:
+        """Fill this worker's new shard from a checkpoint with other degrees of parallelism, and tell the user."""
+        if self._member.index == 0:
+            before = Degrees(**{key: manifest.setting("parallelism", key) for key in ("tensor", "expert")})
+            text = f"the checkpoint has parallelism.{before}, so the last digits will differ from those of its run"
+            tell_warning(self._member.recorder, text)
+        shapes = self._stage.layers.parameter_table.shapes()
+        read_shard(
+            read, manifest.shapes, shapes, shards.layout.ranges(shards.index), shards.optimizer.staging().tensors
+        )
+        scalars = scalars_for(manifest.scalars, manifest.shapes, shapes)
+        shards.optimizer.adopt(manifest.step, {**scalars, **first_scales(self._member.config).to_scalars()})
+
+    def _load_universal(self, shards: LocalShards, folder: Path) -> int:
+        """Fill this worker's new shard from a universal checkpoint of DeepSpeed, and return its step."""
+        schema = self._optimizer.rule.schema
+        if schema.scalars.keys() - {"step"} or schema.group_scalars:
+            why = "the optimizer keeps numbers that such a checkpoint lacks; use one of ElasWave's own"
+            raise ConfigError("checkpoint.resume", str(folder), why)
+        was_flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
+        choose_denormals(self._member, Denormals.FLUSH if was_flushed else Denormals.KEEP)
+        shapes = self._stage.layers.parameter_table.shapes()
+        read = partial(export.read_universal_into, folder)
+        ranges = shards.layout.ranges(shards.index)
+        read_shard(read, slices.whole_shapes(shapes), shapes, ranges, shards.optimizer.staging().tensors)
+        step = int(export.model_states(folder)["global_steps"])
+        course = self._optimizer.model.batches.course
+        phase = course.phase_of(step)  # such a checkpoint has only the sum of all sources
+        samples = max(phase.place.samples, int(export.model_states(folder)["global_samples"]))
+        self.begin(plan_course(course.config, course.tasks, phase.place_at(step, samples)), folder)
+        step_scalars = {
+            f"{group}.{name}": step
+            for group in range(len(self._optimizer.rule.groups.spans))
+            for name in schema.scalars
+        }
+        shards.optimizer.adopt(step, {FRESH: False, **step_scalars, **first_scales(self._member.config).to_scalars()})
+        return step
