@@ -1,13 +1,13 @@
 """The degrees of parallelism within a stage, and all groups of ranks that follow from them.
 
-A *group* of G neighbouring ranks computes every layer together, in lockstep, and is one worker to the planner. A rank's
-*position* is its place in the group. The micro-batches that a group computes at once are a *round*. With `tensor = 2`
-and `expert = 4`:
+A *group* of G neighbouring ranks computes every layer together, in lockstep, and is one worker to the planner. A worker
+also has a *rank in the group*. The micro-batches that a group computes at once are a *round*. With `tensor = 2` and
+`expert = 4`:
 
-    position                0     1     2     3
+    rank in the group       0     1     2     3
     micro-batch of round r  2r    2r    2r+1  2r+1
-    slice of a matrix       0     1     0     1
-    slice of the experts    0     1     2     3
+    shard of a matrix       0     1     0     1
+    shard of the experts    0     1     2     3
 
 No plan changes which micro-batches meet in a round, so no bit depends on which group computes it.
 """
@@ -30,7 +30,7 @@ class Degrees:
 
     @cached_property
     def ranks_per_micro_batch(self) -> int:
-        """The number of neighbouring positions that share a micro-batch; context parallelism would multiply it."""
+        """The number of neighbouring ranks that share a micro-batch; context parallelism would multiply it."""
         return self.tensor
 
     @cached_property
@@ -45,19 +45,19 @@ class Degrees:
     def group_of(self, rank: int) -> int:
         return rank // self.group_size
 
-    def position_of(self, rank: int) -> int:
+    def rank_in_group(self, rank: int) -> int:
         return rank % self.group_size
 
     def ranks_of(self, group: int) -> range:
         return range(group * self.group_size, (group + 1) * self.group_size)
 
-    def tensor_group(self, position: int) -> range:
-        """Return the positions, with this one, that together have all slices of a matrix."""
-        first = position - position % self.tensor
+    def tensor_group(self, group_rank: int) -> range:
+        """Return the ranks, with this one, that together have all shards of a matrix."""
+        first = group_rank - group_rank % self.tensor
         return range(first, first + self.tensor)
 
-    def micro_batch_at(self, position: int, round_number: int) -> int:
-        return round_number * self.round_size + position // self.ranks_per_micro_batch
+    def micro_batch_at(self, group_rank: int, round_number: int) -> int:
+        return round_number * self.round_size + group_rank // self.ranks_per_micro_batch
 
     def __str__(self) -> str:
         return f"tensor = {self.tensor} and expert = {self.expert}"

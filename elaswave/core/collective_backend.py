@@ -353,18 +353,18 @@ class CollectiveBackend:
         return self._agreed
 
     def choose(
-        self, everyone: Group, groups: Sequence[Group], device: torch.device, *, has_mates: bool = False
+        self, everyone: Group, groups: Sequence[Group], device: torch.device, *, has_groups: bool = False
     ) -> bool:
         """Return whether all members use torch's process groups from now on, or the built-in transport. Collective.
 
         A large job first waits until they have formed, or have failed too often. So does any job for NCCL if it
-        `has_mates`: workers that compute a layer together.
+        `has_groups`: workers that compute a layer together.
         """
         tries = Counter[int]()  # by the number of groups that are left, so that each one begins with short pauses
         for _ in FORMING_PAUSES_S:
             if self.prepare(everyone, groups, device):
                 return True
-            waits = everyone.is_large or (has_mates and everyone.size > 1 and self._kind is Collectives.NCCL)
+            waits = everyone.is_large or (has_groups and everyone.size > 1 and self._kind is Collectives.NCCL)
             if not waits or self._kind is Collectives.LINKS or self._failures >= FAILURES_MAX:
                 return False
             pause_s = FORMING_PAUSES_S[tries[len(self._unformed)]]

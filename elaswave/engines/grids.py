@@ -92,7 +92,7 @@ def _grids_of(config: Config, footprint: Footprint, degrees: Degrees, job: JobSi
 
 
 class _Pipeline:
-    """A config's grid on the job's GPUs, as the first position of each group sees it, which holds the most."""
+    """A config's grid on the job's GPUs, as the first rank of each group sees it, which holds the most."""
 
     def __init__(self, config: Config, footprint: Footprint, job: JobSize) -> None:
         self._config = config
@@ -138,7 +138,7 @@ class _Pipeline:
         """Return the elements that a worker with these layers holds, and those of its shard in a stage of `groups`."""
         profile = self._footprint.profile
         of_stage = set(layers)
-        units = zip(profile.unit_elements, profile.users, profile.slices or cycle([UNCUT]), strict=False)
+        units = zip(profile.unit_elements, profile.users, profile.weight_shards or cycle([UNCUT]), strict=False)
         held = [(size, parts) for size, users, (parts, index) in units if not index and not of_stage.isdisjoint(users)]
         whole = sum(size * parts for size, parts in held)
         return sum(size for size, _ in held), math.ceil(whole / (groups * self._degrees.group_size))
@@ -179,7 +179,7 @@ class _Pipeline:
         tensor, size = self._degrees.tensor, self._degrees.group_size
         is_wide = config.training.precision is Precision.FP32
         tokens = config.training.micro_batch_size * config.model.sequence_length
-        piece_bytes = footprint.layers[0].output  # of a position's share of the hidden states
+        piece_bytes = footprint.layers[0].output  # of a rank's share of the hidden states
         seconds = (
             2 * PASSES * footprint.products[layer] * tokens / tensor / (job.float32_flops if is_wide else job.flops)
         )

@@ -35,7 +35,7 @@ def layers_text(assignments: Sequence[WorkAssignment]) -> str:
 
 def micro_batches_text(assignments: Sequence[WorkAssignment], degrees: Degrees) -> str:
     """List the micro-batches of the workers, or of their groups, by stage, as in `8+8 | 16`."""
-    firsts = [assignment for assignment in assignments if not degrees.position_of(assignment.rank)]
+    firsts = [assignment for assignment in assignments if not degrees.rank_in_group(assignment.rank)]
     return " | ".join(
         _counts_text([first.micro_batches and first.micro_batches * degrees.round_size for first in stage])
         for stage in by_stage(firsts)

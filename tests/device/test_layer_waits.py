@@ -84,8 +84,8 @@ def test_layers_behind_a_cut_do_not_wait_and_have_the_mask_of_the_cpu(kind, batc
         everything = ((0, stop),)
         for micro_batch in range(3):  # the first two have checks of their own
             before = pretend.counts().waits
-            parcel = stage.forward(1, micro_batch, 0, 2, None, everything)
-            (loss,) = stage.forward(1, micro_batch, 2, stop, parcel, everything).tensors
+            message = stage.forward(1, micro_batch, 0, 2, None, everything)
+            (loss,) = stage.forward(1, micro_batch, 2, stop, message, everything).tensors
         assert pretend.counts().waits == before
         return loss.item()
 

@@ -15,7 +15,7 @@ import torch
 import elaswave as ew
 from elaswave.communicator.dynamic import Communicator
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
-from elaswave.engines.pipeline.layers.messages import Parcel, message_tag
+from elaswave.engines.pipeline.layers.messages import ActivationMessage, message_tag
 from elaswave.engines.pipeline.planner.timetable import Transfer
 from elaswave.errors import PeerLost
 
@@ -85,16 +85,16 @@ def echo() -> Iterator[Echo]:
         yield Echo(job.member.communicator)
 
 
-def outputs() -> Parcel:
+def outputs() -> ActivationMessage:
     hidden = torch.arange(30_000.0).view(100, 300).to(DEVICE)
     tokens = torch.arange(7).to(DEVICE)
     tensors = (2 * hidden).t(), tokens[1:], tokens > 2, hidden[0, 3].bfloat16(), tokens[:0]
-    return Parcel(tensors, (True, False, False, False, False), ["any", "form"])
+    return ActivationMessage(tensors, (True, False, False, False, False), ["any", "form"])
 
 
-def round_trip(echo: Echo, parcel: Parcel) -> Parcel:
+def round_trip(echo: Echo, message: ActivationMessage) -> ActivationMessage:
     messages = echo.messages()
-    messages.send(parcel, 1, OUT)
+    messages.send(message, 1, OUT)
     echo.answer()
     received = messages.receive(IN)
     messages.finish()
@@ -115,7 +115,7 @@ def test_tensors_of_any_kind_arrive_and_only_their_digests_reach_the_host(echo: 
         assert tensor.storage_offset() == 0
         assert tensor.is_contiguous() is True
         assert torch.equal(tensor.cpu(), original.detach().cpu())
-    assert round_trip(echo, Parcel()).tensors == ()
+    assert round_trip(echo, ActivationMessage()).tensors == ()
 
 
 def test_neither_the_host_nor_the_computation_waits_for_a_send(echo: Echo):

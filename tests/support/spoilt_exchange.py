@@ -10,7 +10,7 @@ from unittest import mock
 
 import torch
 
-from elaswave.engines.pipeline.phases.exchange import MATES, Exchange
+from elaswave.engines.pipeline.phases.exchange import MODEL_PARALLEL, Exchange
 
 shift = Exchange.shift_among_mates
 
@@ -29,7 +29,7 @@ def spoilt_shift(self: Exchange, sends, receives) -> None:
         order.unlink()
         for tensor in targets:
             tensor.fill_(torch.nan)
-        mates = backend.present(self._member.communicator.group(MATES), targets[0].device)
+        mates = backend.present(self._member.communicator.group(MODEL_PARALLEL), targets[0].device)
         mates.confirm = mock.Mock(side_effect=RuntimeError("the group was aborted"))
 
 

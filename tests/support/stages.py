@@ -12,7 +12,7 @@ from elaswave.engines.pipeline.execution.following import ScriptFollower
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout, set_streams
 from elaswave.engines.pipeline.layers.layers import Layers
-from elaswave.engines.pipeline.layers.messages import Parcel, allocate_for_header, encode_header, pack
+from elaswave.engines.pipeline.layers.messages import ActivationMessage, allocate_for_header, encode_header, pack
 from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.rng_resharding import Streams
@@ -139,10 +139,10 @@ def whole_stage(layers: Layers | None = None, **options: Any) -> Stage:
     return hold(stage, range(stage.layers.num_layers))
 
 
-def carried(parcel: Parcel) -> Parcel:
+def carried(message: ActivationMessage) -> ActivationMessage:
     """What another worker receives of a message."""
-    payload, received = allocate_for_header(encode_header(parcel))
-    payload.copy_(pack(parcel.tensors))
+    payload, received = allocate_for_header(encode_header(message))
+    payload.copy_(pack(message.tensors))
     return received
 
 
@@ -154,7 +154,7 @@ def compute_forward(
     step: int = 1,
 ) -> float:
     """Take a micro-batch through the segments of its way; returns its part of the loss."""
-    received = Parcel()
+    received = ActivationMessage()
     for member, start, stop in way:
         received = carried(members[member].forward(step, micro_batch, start, stop, received, missing))
     return received.tensors[0].item()
@@ -168,7 +168,7 @@ def compute_backward(
     step: int = 1,
 ) -> None:
     """The way back for gradients of inputs, down to the lowest missing layer."""
-    gradients = Parcel()
+    gradients = ActivationMessage()
     for member, start, stop in reversed(way):
         if stop > missing[0][0]:
             gradients = carried(members[member].backward_input(step, micro_batch, start, stop, gradients))

@@ -19,7 +19,7 @@ import sys
 from support.training import wait_until
 
 from elaswave import train
-from elaswave.engines.pipeline.phases import unsharded_steps as whole_steps
+from elaswave.engines.pipeline.phases import unsharded_steps as unsharded_steps
 from elaswave.engines.pipeline.recovery import origin
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.engines.pipeline.step import StepEngine
@@ -105,14 +105,14 @@ class Windows:
                 die()
             return damaged
 
-        def step_whole(original, *arguments):
+        def step_unsharded(original, *arguments):
             if self.is_due("whole", self._member.step + 1):
                 die()
             if self.is_due("unwhole", self._member.step + 1):
                 fail()
             original(*arguments)
 
-        wrap(whole_steps, "step_whole", step_whole)
+        wrap(unsharded_steps, "step_whole", step_unsharded)
         wrap(StepEngine, "_send_update", send_update)
         wrap(LocalShards, "step", step)
         wrap(ShardSnapshot, "apply_update", apply_update)

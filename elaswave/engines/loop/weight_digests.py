@@ -39,7 +39,7 @@ SliceDigests = dict[Any, int]  # by name of the weight and number of the slice
 
 
 @lru_cache(maxsize=2 * NUM_SLICES)
-def _slices_of(
+def _shards_of(
     names: tuple[str, ...], shapes_and_dtypes: tuple[ShapeAndDtype, ...], numbers: range
 ) -> tuple[Piece, ...]:
     """Describe the slices with these `numbers` of each named weight, as pieces that are digested separately."""
@@ -107,7 +107,7 @@ class WeightDigests:
     def _digests_of(self, frozen: Weights, numbers: range) -> SliceDigests:
         """Read the slices with these `numbers` of all frozen weights, and return their digests by (name, number)."""
         digests = Digests()  # no exchange is under way, and a commit must not be interrupted
-        pieces = _slices_of(tuple(frozen), tuple(map(shape_and_dtype_of, frozen.values())), numbers)
+        pieces = _shards_of(tuple(frozen), tuple(map(shape_and_dtype_of, frozen.values())), numbers)
         digests.add_pieces(pieces, [*frozen.values()] * len(numbers))
         return digests.results()
 

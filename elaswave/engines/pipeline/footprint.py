@@ -24,14 +24,14 @@ lazy from elaswave.engines.pipeline.layers.layers import Layers
 lazy from elaswave.engines.pipeline.models.build import build_model
 lazy from elaswave.engines.pipeline.models.huggingface import from_path
 lazy from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
-lazy from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
+lazy from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 lazy from elaswave.engines.pipeline.tracing import traced_layers, unused_experts
 lazy from elaswave.state.zero.schema import discover_unfused
 lazy from elaswave.state.zero.wholes import discover_whole
 
 ADAMW_STATE_BYTES = 12  # the master weight and two moments
 BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in units of its width
-GATHERED_INPUTS = 2  # that each position of a group saves whole: those of a block's attention and feed-forward network
+GATHERED_INPUTS = 2  # that each rank of a group saves whole: those of a block's attention and feed-forward network
 LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass of a cross entropy has at once
 TRAINED_BYTES_MIN = 8  # of a weight and its gradient's sum, at each worker that holds it
 THREAD_FLOPS = 1e11  # about what a fast core reaches
@@ -81,7 +81,7 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
             parts.append(
                 part._replace(saved=gathered + (layer.saved - gathered) // degrees.tensor, gradients=gradients)
             )
-        return replace(whole, profile=SlicedLayers(model, built, degrees).profile(), layers=_with_loss(config, parts))
+        return replace(whole, profile=ShardedLayers(model, built, degrees).profile(), layers=_with_loss(config, parts))
 
     return footprint_for
 

@@ -1,7 +1,7 @@
 """Gives a config's data to its pipeline, also that of a switch which was not there yet when the job began.
 
-Such a task is opened before its first step, in a thread, as it may be tokenized for hours. The course is then planned
-again from the same origin, so the bits are those of a resume that adds this switch.
+Such a task is opened before its first step, in a thread, as it may be tokenized for hours. The sample schedule is then
+planned again from the same origin, so the bits are those of a resume that adds this switch.
 """
 
 import threading
@@ -19,8 +19,8 @@ from elaswave.engines.pipeline.data.dataset import Dataset, named_tasks, split_d
 from elaswave.engines.pipeline.data.files import Tell
 from elaswave.engines.pipeline.data.job_files import job_files, list_path, missing_lines, missing_sources, with_tasks
 from elaswave.engines.pipeline.data.listing import briefly
-from elaswave.engines.pipeline.data.position import resumed_course
-from elaswave.engines.pipeline.data.sample_schedule import Part, Tasks, plan_course
+from elaswave.engines.pipeline.data.position import resumed_schedule
+from elaswave.engines.pipeline.data.sample_schedule import Part, Tasks, schedule_samples
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles.model import ModelHandle
 from elaswave.errors import ConfigError
@@ -84,8 +84,8 @@ class LaterData:
         self._num_recorded = first.files.num_tasks
         self._lines = list[str]()  # about the sources that were opened for the next step
         self._reminder = Deadline(0.0)
-        course = model.batches.course
-        model.batches.course = plan_course(course.config, first.tasks, course.origin)
+        sample_schedule = model.batches.sample_schedule
+        model.batches.sample_schedule = schedule_samples(sample_schedule.config, first.tasks, sample_schedule.origin)
         model.evaluate_on(first.held_out)
         model.open_tasks = self.catch_up
         self.catch_up()
@@ -102,7 +102,7 @@ class LaterData:
         Returns False if members must leave first. Raises ConfigError on all members if one can't open it.
         """
         member = self._member
-        while member.step + 1 >= self._model.batches.course.awaited_step:
+        while member.step + 1 >= self._model.batches.sample_schedule.awaited_step:
             self._engine.wait_for_copies()
             if (opened := self._await_all(self._opening())) is None:
                 return False
@@ -119,8 +119,8 @@ class LaterData:
         num_tasks = self._open.files.num_tasks
         if self._num_recorded < num_tasks:
             self._num_recorded = num_tasks
-            course = self._model.batches.course
-            step, sources = course.origin.step, course.sources()
+            sample_schedule = self._model.batches.sample_schedule
+            step, sources = sample_schedule.origin.step, sample_schedule.sources()
             emit = partial(tell, recorder) if self._lines else recorder.emit
             message, severity = "; ".join(self._lines), Severity.INFO if self._lines else None
             emit(Placed, step=step, sources=sources, checkpoint="", run="", message=message, severity=severity)
@@ -167,9 +167,11 @@ class LaterData:
         """Go on with more tasks; raise ConfigError if a source of the origin has come back with other contents."""
         member = self._member
         batches = self._model.batches
-        origin = batches.course.origin
-        course = plan_course(batches.course.config, opened.tasks, origin)
-        batches.course = resumed_course(course, origin, member.checkpoints.origin or Path(), (), has_data=False)
+        origin = batches.sample_schedule.origin
+        sample_schedule = schedule_samples(batches.sample_schedule.config, opened.tasks, origin)
+        batches.sample_schedule = resumed_schedule(
+            sample_schedule, origin, member.checkpoints.origin or Path(), (), has_data=False
+        )
         batches.read_from(opened.dataset)
         self._model.evaluate_on(opened.held_out)
         self._open = opened

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from torch import nn
 
 from elaswave.engines.pipeline.data.micro_batches import MicroBatches
-from elaswave.engines.pipeline.data.sample_schedule import Course
+from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.handles.gradient_stand_ins import GradientStandIns
 from elaswave.engines.pipeline.optimizer.scheduled_options import ScheduledOptions
@@ -27,7 +27,7 @@ class RegisteredModel(Protocol):
     stand_ins: GradientStandIns
     open_tasks: Callable[[int], None]
 
-    def follow(self, course: Course) -> None: ...
+    def follow(self, sample_schedule: SampleSchedule) -> None: ...
 
     def forward_backward(self, micro_batches: Sequence[int]) -> float: ...
 

@@ -28,7 +28,7 @@ class Requests:
     """One worker's requests, and its answers to those of others.
 
     Attributes:
-        entries: those of the sharded state for each weight of the whole model's table: itself, or its slices.
+        entries: those of the sharded state for each weight of the whole model's table: itself, or its weight shards.
     """
 
     def __init__(self, engine: PipelineEngine) -> None:
@@ -61,7 +61,9 @@ class Requests:
             for kind in asked
         }
         receives = list[PendingMessage]()
-        apart = list[tuple[torch.Tensor, torch.Tensor]]()  # slices whose elements lie apart, each with its buffer
+        apart = list[
+            tuple[torch.Tensor, torch.Tensor]
+        ]()  # weight shards whose elements lie apart, each with its buffer
         pairs = ((kind, *pair) for kind in asked for pair in zip(wholes[kind], indices, strict=True))
         for kind, whole, weight in ((kind, whole, weight) for kind, whole, n in pairs for weight in self.entries[n]):
             target = whole if weight.part is None else weight.part.view_in(whole)

@@ -143,7 +143,7 @@ class Variables:
         try:
             yield
             if stream is not None:
-                stream.read_on(self._batches.course.ramp.batch_of(self._member.step + 1)[1])
+                stream.read_on(self._batches.sample_schedule.ramp.batch_of(self._member.step + 1)[1])
         finally:
             self._tracker.scan_data(is_of_loading=True, is_thorough=is_thorough)
 

@@ -25,7 +25,7 @@ DIFFERS = (
     "and seed random numbers alike"
 )
 
-Entries = Sequence[Parameter]  # those of one weight in the sharded state: itself, or its slices
+Entries = Sequence[Parameter]  # those of one weight in the sharded state: itself, or its weight shards
 
 
 def _parts(entries: Entries, values: torch.Tensor) -> Iterator[tuple[Parameter, torch.Tensor]]:

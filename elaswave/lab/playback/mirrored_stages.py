@@ -21,8 +21,8 @@ from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.execution.memory_meter import MemoryMeter
 from elaswave.engines.pipeline.layers import boundary, messages
-from elaswave.engines.pipeline.parallel.group import Mates
-from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
+from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 from elaswave.engines.pipeline.phases import vote
 from elaswave.engines.pipeline.recovery import restore
 from elaswave.engines.pipeline.recovery.reports import RecoveryReports
@@ -93,14 +93,14 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     _wrap(torch.Tensor, "numpy", _give_to_numpy)
     replace(RecoveryReports, "is_uncommitted_somewhere", lambda *_: False)
     replace(restore, "_inexact_placements", lambda *_: frozenset())  # all machines round alike
-    replace(SlicedLayers, "compare_with_whole", lambda *_: None)  # a trial before the first step, of seconds
+    replace(ShardedLayers, "compare_with_whole", lambda *_: None)  # a trial before the first step, of seconds
     replace(MemoryMeter, "begin", lambda *_, **__: None)  # a real job measures ever fewer steps
     replace(attention, "_all_installed_for", lambda _: ["FA3"])
     replace(attention_registry, "activate_flash_attention_impl", partial(setattr, told, "attention"))
     _make_up_headers(setup, header, told)
     _record_messages()
     rows = setup.tokens // setup.batches * SHAPES[setup.model].active_experts
-    _wrap(Mates, "_read_sizes", _share_evenly, rows)
+    _wrap(ModelParallelGroup, "_read_sizes", _share_evenly, rows)
     return told
 
 
@@ -111,11 +111,11 @@ def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) ->
     return vote.Vote(losses=losses, correction=1.0, targets=round(targets), limbs=(0,) * LIMBS, digests=no_digests)
 
 
-def _share_evenly(mates: Mates, original: Callable[..., Any], rows: int, table: torch.Tensor) -> Any:
+def _share_evenly(group: ModelParallelGroup, original: Callable[..., Any], rows: int, table: torch.Tensor) -> Any:
     """Record the read of a group's counts, and return the sizes for perfectly balanced routers of so many rows each."""
-    mates.interrupt = None  # the recorded device has only zeros
-    sizes = original(mates, table)
-    return ([rows // mates.size] * mates.size,) * 2 if table.is_meta else sizes
+    group.interrupt = None  # the recorded device has only zeros
+    sizes = original(group, table)
+    return ([rows // group.size] * group.size,) * 2 if table.is_meta else sizes
 
 
 def _digest_on_host(values: torch.Tensor, *_: object) -> int:
@@ -156,7 +156,7 @@ def _make_up_headers(setup: Setup, received: Sequence[int], told: Told) -> None:
     tokens = setup.batch_size, setup.sequence_length
     own_tokens = (1, math.prod(tokens) // setup.tp) if setup.tp > 1 else tokens
     hidden = torch.empty(*own_tokens, SHAPES[setup.model].width, dtype=COMPUTED_IN, device=DEVICE)
-    backward = messages.encode_header(boundary.gradients_to_parcel([hidden], [hidden]))
+    backward = messages.encode_header(boundary.gradients_to_message([hidden], [hidden]))
     forward = torch.tensor(received)
     back_bit = messages.message_tag(0, 0, back=True) - messages.TAG_BASE
 
@@ -185,7 +185,9 @@ def _record_messages() -> None:
         original(transfers, sends, receives)
         Nccl.peer = None
 
-    def receive(transfers: Any, original: Callable[..., messages.Parcel], tag: int) -> messages.Parcel:
+    def receive(
+        transfers: Any, original: Callable[..., messages.ActivationMessage], tag: int
+    ) -> messages.ActivationMessage:
         transfers._wait_until(partial(transfers.has_arrived, tag))
         transfers._arrived[tag].finished.synchronize()
         return original(transfers, tag)

@@ -13,7 +13,7 @@ from pydantic import NonNegativeInt, TypeAdapter
 from elaswave.base import redaction
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
-from elaswave.state import weight_shards as slices
+from elaswave.state import weight_shards
 from elaswave.state.checkpoint import migrate
 
 MANIFEST_FILE = "elaswave.json"
@@ -36,7 +36,7 @@ type FileDigests = tuple[str, str, str]  # a file's name, a digest of some block
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SourcePlace:
+class SourcePosition:
     """How far a training has read one source.
 
     Attributes:
@@ -56,7 +56,7 @@ class SourcePlace:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class DataPosition:
     """Where a pipeline's training is in its data after a step.
 
     Attributes:
@@ -68,7 +68,7 @@ class Place:
 
     step: NonNegativeInt = 0
     samples: NonNegativeInt = 0
-    sources: tuple[SourcePlace, ...] = ()
+    sources: tuple[SourcePosition, ...] = ()
     targets_per_sample: NonNegativeInt = 0
     seed: int | None = None
 
@@ -116,14 +116,14 @@ class Manifest:
     schedules: tuple[str, ...] = ()
     is_milestone: bool = False
     left_out: str = ""
-    place: Place = Place()
+    place: DataPosition = DataPosition()
     rules: int = migrate.REVISION
     readers: int = migrate.READERS
 
     @property
     def whole_shapes(self) -> dict[str, tuple[int, ...]]:
         """The shapes of the parameters by name; `shapes` has those of the stored tensors, which may be slices."""
-        return slices.whole_shapes(self.shapes)
+        return weight_shards.whole_shapes(self.shapes)
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]

@@ -1,4 +1,4 @@
-"""Reads a checkpoint whose parameters are cut into other slices than the reader's, or whole where these are cut."""
+"""Reads a checkpoint whose parameters have other weight shards than the reader's, or none."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -9,7 +9,7 @@ import torch
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import SCALES_PREFIX, Scalars
-from elaswave.state import weight_shards as slices
+from elaswave.state import weight_shards
 from elaswave.state.checkpoint.tensors import Piece, Span, pieces
 from elaswave.state.zero.skipping import SKIP_PREFIX, lagging_in, lagging_scalars
 
@@ -18,16 +18,18 @@ Read = Callable[[Sequence[Piece]], None]  # fills pieces of stored tensors
 
 
 def by_parameter(shapes: Shapes) -> dict[str, Shapes]:
-    """Return for each parameter's name the tensors that have its elements, in order of position."""
-    names = grouped((slices.parse(name)[0], name) for name in shapes)
+    """Return for each parameter's name the tensors that have its elements, in order of rank."""
+    names = grouped((weight_shards.parse(name)[0], name) for name in shapes)
     return {
-        parameter: {name: shapes[name] for name in sorted(its_names, key=lambda name: slices.parse(name)[1] or ())}
+        parameter: {
+            name: shapes[name] for name in sorted(its_names, key=lambda name: weight_shards.parse(name)[1] or ())
+        }
         for parameter, its_names in names.items()
     }
 
 
 def read_whole(read: Read, stored: Shapes, kind: str, dtype: torch.dtype = torch.float32) -> dict[str, torch.Tensor]:
-    """Read one kind of state of some stored tensors, and return it by parameter, with slices joined."""
+    """Read one kind of state of some stored tensors, and return it by parameter, with weight shards joined."""
     tensors = {name: torch.empty(tuple(shape), dtype=dtype) for name, shape in stored.items()}
     read(
         [
@@ -36,7 +38,7 @@ def read_whole(read: Read, stored: Shapes, kind: str, dtype: torch.dtype = torch
             for piece in pieces([(name, 0, tensor.numel())], [(0, tensor.numel())], {kind: tensor.view(-1)})
         ]
     )
-    return slices.joined(tensors)
+    return weight_shards.joined(tensors)
 
 
 def read_shard(
@@ -51,7 +53,7 @@ def read_shard(
     starts = {name: start for parts in by_parameter(wanted).values() for name, start, _ in _spans_of(parts)}
     direct = list[Piece]()
     for span in _spans_of(wanted):
-        parameter, part = slices.parse(span[0])
+        parameter, part = weight_shards.parse(span[0])
         for kind, tensor in tensors.items():
             for piece in pieces([span], ranges, {kind: tensor}):
                 if all(map(_is_contiguous, [span[0], *sources[parameter]])):
@@ -69,12 +71,14 @@ def scalars_for(scalars: Scalars, stored: Shapes, wanted: Shapes) -> Scalars:
     """Return a checkpoint's scalars for another cut: weights that lag get their new ranges, and scales are dropped."""
     lagging = lagging_in(scalars)
     states = {
-        slices.parse(name)[0]: lagging[start, stop]
+        weight_shards.parse(name)[0]: lagging[start, stop]
         for name, start, stop in _spans_of(stored)
         if (start, stop) in lagging
     }
     moved = {
-        (start, stop): state for name, start, stop in _spans_of(wanted) if (state := states.get(slices.parse(name)[0]))
+        (start, stop): state
+        for name, start, stop in _spans_of(wanted)
+        if (state := states.get(weight_shards.parse(name)[0]))
     }
     kept = {name: value for name, value in scalars.items() if not name.startswith((SCALES_PREFIX, SKIP_PREFIX))}
     return {**kept, **lagging_scalars(moved)}
@@ -88,5 +92,5 @@ def _spans_of(shapes: Shapes) -> list[Span]:
 
 def _is_contiguous(name: str) -> bool:
     """Return whether the elements of a stored tensor follow each other in its parameter, too."""
-    part = slices.parse(name)[1]
+    part = weight_shards.parse(name)[1]
     return part is None or (part.dim, part.blocks) == (0, 1)

@@ -151,7 +151,7 @@ class Imitator:
     def whole_groups(self) -> set[int]:
         return {number for number in range(len(self._trained)) if not self._is_flat(number)}
 
-    def check_whole_steps(self, whole: Iterable[int]) -> None:
+    def check_unsharded_steps(self, whole: Iterable[int]) -> None:
         """Raise ConfigError if the weights of these groups, each stepped alone, don't get the optimizer's own step."""
         for number in whole:
             shapes = self._small_shapes(number)

@@ -15,7 +15,7 @@ from operator import attrgetter
 
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range
-from elaswave.state.weight_shards import Slice
+from elaswave.state.weight_shards import WeightShard
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Parameter:
     unit: int
     uses: tuple[tuple[int, str], ...]
     is_trained: bool = True
-    part: Slice | None = None  # of the weight `name`, if a group of workers cuts it
+    part: WeightShard | None = None  # of the weight `name`, if a group of workers cuts it
     whole_span: Range | None = None  # (start, stop) of that whole weight, in a job without groups
 
     @property

@@ -3,7 +3,7 @@
 Blocks keep an optimizer's temporary tensors small, and on a CPU all its passes and the digests find their elements in
 the cache. A snapshot in host memory passes through its holder's device in blocks. Each block gets a new optimizer,
 whose parameters are views of it, unless the optimizer has a `step_shard`. Weights that must be whole are stepped
-before, by `step_whole`, and a block only copies their results.
+before, by `step_unsharded`, and a block only copies their results.
 """
 
 import sys
@@ -279,7 +279,7 @@ def step_block(
     return _read_scalars(optimizer, rule, views) if finds_scalars else {}
 
 
-def step_whole(
+def step_unsharded(
     rule: UpdateRule, whole: Whole, tensors: Tensors, gradient: torch.Tensor, options: Options, scalars: Scalars
 ) -> None:
     """Step one weight, whose values and state are `tensors` in its shape.
@@ -392,6 +392,6 @@ def trial_digest(rule: UpdateRule, device: torch.device) -> int:
         gradient, values = (torch.randint(-99, 99, (2, *whole.shape), generator=generator) / 128).to(device)
         kinds = rule.group_schemas[group].kinds
         tensors = {name: torch.zeros_like(values, dtype=dtype) for name, dtype in kinds.items()} | {MASTER: values}
-        step_whole(rule, whole, tensors, gradient, options, {FRESH: True})
+        step_unsharded(rule, whole, tensors, gradient, options, {FRESH: True})
         results[str(group)] = values
     return digest_of_all(results)

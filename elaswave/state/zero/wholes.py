@@ -67,7 +67,7 @@ def rule_by_group(
 
 
 def _as_wholes(parameters: Sequence[Parameter], groups: Groups) -> list[Whole]:
-    """Return each weight of the groups as it would be stepped whole, joined from its slices."""
+    """Return each weight of the groups as it would be stepped whole, joined from its weight shards."""
     wholes = []
     for name, slices in grouped((parameter.name, parameter) for parameter in parameters).items():
         first = slices[0]
@@ -84,7 +84,7 @@ def _in_batches(optimizer: torch.optim.Optimizer, whole: Whole) -> Iterator[Whol
         yield whole
         return
     by_stack = [whole.spans]
-    if (part := whole.spans[0][1]) and part.dim == 0:  # each slice has whole matrices, so none need to be joined
+    if (part := whole.spans[0][1]) and part.dim == 0:  # each weight shard has whole matrices, so none need to be joined
         by_stack = [((span, None),) for span, _ in whole.spans]
     matrix_size = math.prod(whole.shape[1:])
     per_batch = max(1, BATCH_ELEMENTS // matrix_size)

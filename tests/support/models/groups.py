@@ -19,10 +19,10 @@ from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.engines.pipeline.models.stored_weights import find_weight_files
-from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
+from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 from elaswave.engines.pipeline.parallel.trial import in_lockstep
 from elaswave.errors import ConfigError
-from elaswave.state import weight_shards as slices
+from elaswave.state import weight_shards
 from elaswave.state.rng_resharding import Streams
 
 Batch = tuple[Any, torch.Tensor]
@@ -48,7 +48,7 @@ class Group:
     def __init__(self, model: Any, degrees: Degrees, *, loss: Any = None, dtype: torch.dtype = torch.float32) -> None:
         whole = Layers(model, seed=0, loss=loss)
         size = degrees.group_size
-        self.positions: list[Any] = [SlicedLayers(whole, model, degrees) if size > 1 else whole for _ in range(size)]
+        self.positions: list[Any] = [ShardedLayers(whole, model, degrees) if size > 1 else whole for _ in range(size)]
         self.weights = weights_of(self.positions[0])
         self.boundaries: dict[int, torch.Tensor] = {}
         self.stacks: list[list[nn.Module]] = []
@@ -95,7 +95,7 @@ class Group:
             if parameter.grad is not None:
                 sums[name] += parameter.grad
                 parameter.grad = None
-        return loss, slices.joined(sums)
+        return loss, weight_shards.joined(sums)
 
     def together(self, work: Callable[[int], Any]) -> list[Any]:
         return in_lockstep([layers.mates for layers in self.positions], work)
@@ -181,13 +181,13 @@ def _verdict(model: LoadedLM, stock: Any, degrees: Degrees) -> str:
 
 def _assert_last_experts_of_one_worker(model: CausalLM) -> None:
     whole = Layers(model, seed=0)
-    sliced = SlicedLayers(whole, model, Degrees(expert=2))
-    last = sliced.parameter_table.parameters[-1]
+    sharded = ShardedLayers(whole, model, Degrees(expert=2))
+    last = sharded.parameter_table.parameters[-1]
     if last.part is not None:  # some kinds have no experts by default
         unit = last.uses[0][0]
         weights = zip(whole.parameter_table.of_unit(unit), whole.initial_weights(unit), strict=True)
         expected = {weight.name: values for weight, values in weights}
         for weight, values in zip(
-            sliced.parameter_table.of_unit(last.unit), sliced.initial_weights(last.unit), strict=True
+            sharded.parameter_table.of_unit(last.unit), sharded.initial_weights(last.unit), strict=True
         ):
             assert torch.equal(values, weight.part.view_in(expected[weight.name])), weight.name

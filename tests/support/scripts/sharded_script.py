@@ -243,8 +243,8 @@ def rich(job, loader, *, compiles=False):
     fully_shard(model)
     inner = [one for block in model.blocks for one in block.parameters()]
     rest = [one for one in model.parameters() if not any(one is other for other in inner)]
-    whole_steps = torch.optim.Muon([inner.pop(4)], lr=1e-2)
-    optimizers = torch.optim.AdamW(inner, lr=1e-2), torch.optim.SGD(rest, lr=0.1, momentum=0.9), whole_steps
+    unsharded_steps = torch.optim.Muon([inner.pop(4)], lr=1e-2)
+    optimizers = torch.optim.AdamW(inner, lr=1e-2), torch.optim.SGD(rest, lr=0.1, momentum=0.9), unsharded_steps
     mean, seen = {name: one.detach().clone() for name, one in model.named_parameters()}, []
     job.keep(model, *optimizers, mean)
     for step in job.steps(loader, batches_per_step=5, steps=int(os.environ.get("STEPS", "6"))):

@@ -24,7 +24,7 @@ class SimCommunicator:
         ahead: the newest epoch that a member was heard in.
         edits: of groups; nobody counts them here.
         rounds: what members told in each round: (epoch, number) -> worker id -> (what, row).
-        parcels: what arrived of a single member: (epoch, what) -> worker id -> row.
+        messages: what arrived of a single member: (epoch, what) -> worker id -> row.
         inbox: where `newest_peer_epoch` is looked for.
         in_next_round: is called once, when only some members have been told.
     """
@@ -35,7 +35,7 @@ class SimCommunicator:
         self.members: tuple[str, ...] = ()
         self.newest_peer_epoch = self.edit_count = 0
         self.rounds: dict[tuple[int, int], dict[str, tuple[str, Any]]] = {}
-        self.parcels: dict[tuple[int, str], dict[str, Any]] = {}
+        self.messages: dict[tuple[int, str], dict[str, Any]] = {}
         self.inbox = self
         self.address: Mapping[str, Any] = {"at": worker.worker_id}
         self.watcher: Any = None
@@ -54,7 +54,7 @@ class SimCommunicator:
             self.worker.world.network.close(self.links.pop(peer))
         self._known, self.members, self._number = set(members), members, 0
         self.rounds = {key: told for key, told in self.rounds.items() if key[0] >= epoch}
-        self.parcels = {key: told for key, told in self.parcels.items() if key[0] >= epoch}
+        self.messages = {key: told for key, told in self.messages.items() if key[0] >= epoch}
         self._group = SimGroup(self.worker, epoch, members)
         self.worker.wait(Wait(self.linked, lambda: self.unlinked, "links"))
 
@@ -149,7 +149,7 @@ class SimCommunicator:
         if epoch > self.patience.epoch and epoch > self.newest_peer_epoch and peer in self.members:
             self.newest_peer_epoch = epoch
         if number < 0:
-            self.parcels.setdefault((epoch, what), {})[peer] = row
+            self.messages.setdefault((epoch, what), {})[peer] = row
         else:
             self.rounds.setdefault((epoch, number), {})[peer] = (what, row)
 
@@ -179,10 +179,10 @@ class SimCommunicator:
     def ship(self, peer: str, what: str, row: Any = None) -> None:
         """Send something to a single member."""
         if peer == self.worker.worker_id:
-            self.parcels.setdefault((self.patience.epoch, what), {})[peer] = row
+            self.messages.setdefault((self.patience.epoch, what), {})[peer] = row
         elif peer in self.links:
             self.worker.world.network.send(self.links[peer], (self.patience.epoch, -1, what, row))
 
     def received(self, what: str) -> Mapping[str, Any]:
         """By worker id what has arrived under a name in this epoch."""
-        return self.parcels.get((self.patience.epoch, what), {})
+        return self.messages.get((self.patience.epoch, what), {})

@@ -11,7 +11,7 @@ from elaswave.run.events import Recorder
 
 
 @pytest.mark.parametrize(
-    ("kind", "is_large", "has_mates", "waits"),
+    ("kind", "is_large", "has_groups", "waits"),
     [
         (Collectives.NCCL, True, False, True),
         (Collectives.NCCL, False, True, True),
@@ -21,10 +21,10 @@ from elaswave.run.events import Recorder
         (Collectives.LINKS, True, True, False),
     ],
 )
-def test_large_jobs_wait_and_so_do_groups_for_nccl(kind, is_large, has_mates, waits):
+def test_large_jobs_wait_and_so_do_groups_for_nccl(kind, is_large, has_groups, waits):
     backend = CollectiveBackend(kind, Mock(), Recorder())
     backend.prepare = Mock(side_effect=[False, False, True])
-    assert backend.choose(Mock(size=4, is_large=is_large), [], CPU, has_mates=has_mates) is waits
+    assert backend.choose(Mock(size=4, is_large=is_large), [], CPU, has_groups=has_groups) is waits
 
 
 @pytest.mark.parametrize("is_large", [False, True])

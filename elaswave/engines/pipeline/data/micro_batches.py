@@ -10,11 +10,11 @@ from elaswave.config import Config
 from elaswave.engines.pipeline.data.dataset import Dataset, tasks_in
 from elaswave.engines.pipeline.data.microbatch import SampleIds
 from elaswave.engines.pipeline.data.read_ahead import Read, ReadAhead
-from elaswave.engines.pipeline.data.sample_schedule import Course, plan_course
+from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
 from elaswave.engines.pipeline.data.torch_dataset import CollatedDataset, SeededLoading, SeedSample
 from elaswave.engines.pipeline.losses.loss import count_elements
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint.manifests import Place
+from elaswave.state.checkpoint.manifests import DataPosition
 
 PROBES = 8  # samples that are inspected to find how many targets a sample has
 Batch = tuple[Any, Any]
@@ -64,15 +64,17 @@ class MicroBatches:
 
     def reads(self, step: int, micro_batches: Iterable[tuple[int, bool]]) -> Iterator[tuple[Read[Any], SampleIds]]:
         """Yield what passes read, given the micro-batch of each and whether it has the first or the last layer."""
-        for micro_batch, needs_batch in micro_batches if step < self.course.awaited_step else ():
+        for micro_batch, needs_batch in micro_batches if step < self.sample_schedule.awaited_step else ():
             if reads := [self._load] * needs_batch + [self._total_work] * (self._work_of is not None):
                 ids = self.ids(step, micro_batch)
                 yield from ((read, ids.in_dataset or ids) for read in reads)
 
     @cached_property
-    def course(self) -> Course:
+    def sample_schedule(self) -> SampleSchedule:
         """The samples of all steps: those of a new training, until a resumed one sets its own."""
-        return plan_course(self._config, tasks_in(self._dataset), Place(targets_per_sample=self.targets_per_sample))
+        return schedule_samples(
+            self._config, tasks_in(self._dataset), DataPosition(targets_per_sample=self.targets_per_sample)
+        )
 
     @cached_property
     def targets_per_sample(self) -> int:
@@ -86,7 +88,7 @@ class MicroBatches:
         return max(1, *(count_elements(self._load([index])[1]) for index in probes))
 
     def ids(self, step: int, micro_batch: int) -> SampleIds:
-        return self.course.ids(step, micro_batch)
+        return self.sample_schedule.ids(step, micro_batch)
 
     def batch(self, ids: Sequence[int]) -> Batch:
         """Return the inputs and targets of these samples; the last batch is cached."""

@@ -1,6 +1,6 @@
 """Finds the sources of a checkpoint among those of the run that resumes it, and refuses what would repeat samples.
 
-A source is known by its contents, so its files may move, and it may have any position in a blend.
+A source is known by its contents, so its files may move, and it may have any slot in a blend.
 """
 
 import os
@@ -13,31 +13,33 @@ from elaswave.base.formatting import counted
 from elaswave.base.grouping import grouped
 from elaswave.engines.pipeline.data.contents import changed_files
 from elaswave.engines.pipeline.data.listing import SOURCES_SHOWN
-from elaswave.engines.pipeline.data.sample_schedule import Course, plan_course
+from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
 from elaswave.errors import ConfigError
 from elaswave.launch.command import Command, may_differ
-from elaswave.state.checkpoint.manifests import RESUME_SETTING, Place
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, DataPosition
 
 CHOOSE_SOURCES = ("data.source ", "data.path ", "data.blend ", "data.switches ")
 """The beginnings of those texts about changed data that leave the samples of each source as they were."""
 
 
-def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequence[str], *, has_data: bool) -> Course:
-    """Return the course from a checkpoint's place on; raise ConfigError if a source can't go on where it was.
+def resumed_schedule(
+    sample_schedule: SampleSchedule, position: DataPosition, checkpoint: Path, changed: Sequence[str], *, has_data: bool
+) -> SampleSchedule:
+    """Return the schedule from a checkpoint's position on; raise ConfigError if a source can't go on from there.
 
     Args:
         changed: the settings that differ from the checkpoint's, from `check_manifest`.
         has_data: the data as a whole are those of the checkpoint.
     """
-    parts = [part for part in chain.from_iterable(course.tasks.values()) if part.size]
+    parts = [part for part in chain.from_iterable(sample_schedule.tasks.values()) if part.size]
     present = {part.identity: part for part in parts}
-    stored = {source.identity for source in place.sources}
+    stored = {source.identity for source in position.sources}
     by_name = grouped((part.name, part) for part in parts if part.identity not in stored)
-    # A migrated place may lack the identities. It lists the parts of all tasks, and the settings tell what has changed.
+    # A migrated position may lack the identities. It lists the parts of all tasks, and the settings tell what has changed.
     is_by_position = has_data and not any(stored)
     of_data = [text for text in changed if text.startswith("data.")]
     keeps_samples = bool(of_data) and all(text.startswith(CHOOSE_SOURCES) for text in of_data)
-    sources = list(place.sources)
+    sources = list(position.sources)
     for number, source in enumerate(sources):
         namesakes = by_name.get(source.name, [])
         candidates = [part for part in parts[number : number + 1] if is_by_position or part in namesakes] or namesakes
@@ -59,13 +61,15 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
             )
             raise ConfigError(RESUME_SETTING, str(checkpoint), why)
         sources[number] = replace(source, identity=part.identity, files=part.files)
-    targets = place.targets_per_sample or course.origin.targets_per_sample
+    targets = position.targets_per_sample or sample_schedule.origin.targets_per_sample
     if any(text.startswith("training.seed ") for text in changed):  # it replaces the script's
-        place = replace(place, seed=None)
-    resumed = plan_course(
-        course.config, course.tasks, replace(place, sources=tuple(sources), targets_per_sample=targets)
+        position = replace(position, seed=None)
+    resumed = schedule_samples(
+        sample_schedule.config,
+        sample_schedule.tasks,
+        replace(position, sources=tuple(sources), targets_per_sample=targets),
     )
-    for before, after in zip(sources, resumed.phases[-1].place.sources, strict=False):
+    for before, after in zip(sources, resumed.phases[-1].position.sources, strict=False):
         if before.seed != after.seed and before.count % after.size:
             why = f"would shuffle {after.name} anew within an epoch, and so repeat samples; resume with {before.seed}"
             raise ConfigError("training.seed", after.seed, why)
@@ -75,15 +79,15 @@ def resumed_course(course: Course, place: Place, checkpoint: Path, changed: Sequ
     return replace(resumed, origin=replace(resumed.origin, sources=tuple(sources)))
 
 
-def describe_sources(course: Course) -> str:
-    """Say where each source is at the start of a course, and which ones its first steps don't read."""
-    phase = course.phases[0]
+def describe_sources(sample_schedule: SampleSchedule) -> str:
+    """Say where each source is at the start of a sample schedule, and which ones its first steps don't read."""
+    phase = sample_schedule.phases[0]
     read = {reader.number for reader in phase.readers}
     texts = [
         f"{source.name} {'goes on after' if number in read else 'rests after'} {source.count:,} samples"
         if source.count
         else f"{source.name} begins"
-        for number, source in enumerate(phase.place.sources)
+        for number, source in enumerate(phase.position.sources)
         if source.count or number in read
     ]
     more = len(texts) - SOURCES_SHOWN

@@ -1,8 +1,8 @@
-"""The course of a training: which samples of which source each step has.
+"""The sample schedule of a training: which samples of which source each step has.
 
-It is a pure function of the config and of the place that the training goes on from, and a step costs the same whatever
-its number. A planned change of the blend begins a `Phase` at the place that the last one has reached. A resume begins
-one at the checkpoint's place, by the same function, so both give the same bits.
+It is a pure function of the config and of the data position that the training goes on from, and a step costs the same
+whatever its number. A planned change of the blend begins a `Phase` at the data position that the last one has reached.
+A resume begins one at the checkpoint's data position, by the same function, so both give the same bits.
 """
 
 from bisect import bisect_right
@@ -17,13 +17,13 @@ from elaswave.config.ramp import Ramp, ramp_of
 from elaswave.engines.pipeline.data.blend import Shares
 from elaswave.engines.pipeline.data.microbatch import SampleIds, shuffled_index
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint.manifests import FileDigests, Place, SourcePlace
+from elaswave.state.checkpoint.manifests import DataPosition, FileDigests, SourcePosition
 
 STILL_MISSING = "has no files, and its switch is due; make them or correct the path, and resume"
 
 
 class Part(NamedTuple):
-    """A source as one task has it; `SourcePlace` describes the other attributes.
+    """A source as one task has it; `SourcePosition` describes the other attributes.
 
     Attributes:
         start: the index of its first sample in the data set that has all tasks.
@@ -54,7 +54,7 @@ class _Reader(NamedTuple):
     """Reads one part in a phase.
 
     Attributes:
-        number: the index of its source in the place.
+        number: the index of its source in the data position.
         lead: by how many samples the source is ahead of a training that had this blend from its start.
         key: selects the order of its samples.
         first_id: the id of its first sample. Ids key dropout, and count the sources in the order of their first use.
@@ -69,49 +69,49 @@ class _Reader(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """The steps of one task, from a `place` on that has all its sources."""
+    """The steps of one task, from a `position` on that has all its sources."""
 
-    place: Place
+    position: DataPosition
     shares: Shares
     readers: tuple[_Reader, ...]
 
-    def place_at(self, step: int, samples: int) -> Place:
-        """Return the place after a step of this phase, with which the training has had so many samples."""
-        sources = list(self.place.sources)
+    def position_at(self, step: int, samples: int) -> DataPosition:
+        """Return the data position after a step of this phase, with which the training has had so many samples."""
+        sources = list(self.position.sources)
         for reader, count in zip(self.readers, self.shares.counts_at(samples), strict=True):
             sources[reader.number] = replace(sources[reader.number], count=reader.lead + count)
-        return replace(self.place, step=step, samples=samples, sources=tuple(sources))
+        return replace(self.position, step=step, samples=samples, sources=tuple(sources))
 
 
-def _begin_phase(place: Place, parts: Sequence[Part], seed: int) -> Phase:
-    """Let each part go on where its source is; one that the place lacks begins with its first sample."""
-    sources = list(place.sources)
+def _begin_phase(position: DataPosition, parts: Sequence[Part], seed: int) -> Phase:
+    """Let each part go on where its source is; one that the data position lacks begins with its first sample."""
+    sources = list(position.sources)
     numbers = {source.identity: number for number, source in enumerate(sources)}
     for slot, part in enumerate(parts):
         if (number := numbers.setdefault(part.identity, len(sources))) == len(sources):
-            sources.append(SourcePlace(identity=part.identity, slot=None if part.weight is None else slot))
+            sources.append(SourcePosition(identity=part.identity, slot=None if part.weight is None else slot))
         sources[number] = replace(sources[number], name=part.name, size=part.size, seed=seed, files=part.files)
     first_ids = list(accumulate((source.size for source in sources), initial=0))
     shares = Shares([part.weight or 1 for part in parts])
     readers = []
-    for part, usual_count in zip(parts, shares.counts_at(place.samples), strict=True):
+    for part, usual_count in zip(parts, shares.counts_at(position.samples), strict=True):
         number = numbers[part.identity]
         source = sources[number]
         key = seed if source.slot is None else mix(seed) ^ source.slot
         readers.append(_Reader(part, number, source.count - usual_count, key, first_ids[number]))
-    return Phase(replace(place, sources=tuple(sources)), shares, tuple(readers))
+    return Phase(replace(position, sources=tuple(sources)), shares, tuple(readers))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Course:
-    """The steps after the `origin`; `plan_course` makes it. `first_steps` has that of each task.
+class SampleSchedule:
+    """The steps after the `origin`; `schedule_samples` makes it. `first_steps` has that of each task.
 
     A task that awaits its data has no phase.
     """
 
     config: Config
     tasks: Tasks
-    origin: Place
+    origin: DataPosition
     ramp: Ramp
     phases: tuple[Phase, ...]
     first_steps: tuple[int, ...]
@@ -138,7 +138,7 @@ class Course:
         counts = chain((source.count for source in self.origin.sources), repeat(0))
         return [
             (source.name, source.identity, source.size, f"{source.seed} {source.slot}", count)
-            for source, count in zip(self.phases[-1].place.sources, counts, strict=False)
+            for source, count in zip(self.phases[-1].position.sources, counts, strict=False)
         ]
 
     def micro_batches(self, step: int) -> int:
@@ -153,8 +153,8 @@ class Course:
     def phase_of(self, step: int) -> Phase:
         return self.phases[bisect_right(self.first_steps, step, 1, len(self.phases)) - 1]
 
-    def place_after(self, step: int) -> Place:
-        return self.phase_of(step).place_at(step, self.ramp.samples_after(step))
+    def position_after(self, step: int) -> DataPosition:
+        return self.phase_of(step).position_at(step, self.ramp.samples_after(step))
 
     def ids(self, step: int, micro_batch: int) -> SampleIds:
         """Return the samples of a micro-batch; any worker gets the same ones, at any time."""
@@ -188,8 +188,8 @@ class Course:
         return first, draws
 
 
-def plan_course(config: Config, tasks: Tasks, origin: Place) -> Course:
-    """Return the course from a place on, whose sources have the identities that they have in `tasks`."""
+def schedule_samples(config: Config, tasks: Tasks, origin: DataPosition) -> SampleSchedule:
+    """Return the schedule from a position on, whose sources have the identities that they have in `tasks`."""
     ramp = ramp_of(config.training, origin.step, origin.samples)
     counts_tokens = any(switch.tokens for switch in config.data.switches)
     # Of tasks that would begin together, such as all that lie before the origin, the last one counts.
@@ -203,7 +203,9 @@ def plan_course(config: Config, tasks: Tasks, origin: Place) -> Course:
             raise ConfigError(parts[0].setting, parts[0].name, STILL_MISSING)
         if not parts[0].size:
             break
-        place = phases[-1].place_at(first_step - 1, ramp.samples_after(first_step - 1)) if phases else origin
-        phases.append(_begin_phase(place, parts, config.training.seed if origin.seed is None else origin.seed))
+        position = phases[-1].position_at(first_step - 1, ramp.samples_after(first_step - 1)) if phases else origin
+        phases.append(_begin_phase(position, parts, config.training.seed if origin.seed is None else origin.seed))
     first_steps = tuple(by_first_step)
-    return Course(config=config, tasks=tasks, origin=origin, ramp=ramp, phases=tuple(phases), first_steps=first_steps)
+    return SampleSchedule(
+        config=config, tasks=tasks, origin=origin, ramp=ramp, phases=tuple(phases), first_steps=first_steps
+    )

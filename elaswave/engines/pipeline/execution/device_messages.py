@@ -33,7 +33,7 @@ from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline.layers.messages import (
     HEADER_WORDS,
     SENT_AT,
-    Parcel,
+    ActivationMessage,
     decode_header,
     encode_header,
     message_tag,
@@ -44,7 +44,7 @@ from elaswave.state.numerics.digests import Digests, flat
 
 
 @dataclass(slots=True, kw_only=True)
-class Message:
+class Delivery:
     """One member's end of a transfer: the sending or the receiving one."""
 
     peer: int
@@ -52,7 +52,7 @@ class Message:
     is_outgoing: bool
     header: torch.Tensor
     header_handle: PendingMessage | None = None  # None until this member sends it, or begins to receive it
-    parcel: Parcel = field(default_factory=Parcel)
+    content: ActivationMessage = field(default_factory=ActivationMessage)
     computed: torch.Event | None = None  # the tensors to be sent are complete
     finished: torch.Event | None = None
     digests: torch.Tensor | None = None  # the sender's, and that of what has arrived; on the host when it is finished
@@ -88,32 +88,32 @@ class DeviceMessages:
             for transfer in transfers
             if group.rank in (transfer.sender, transfer.receiver)
         )
-        self._unsent = {message.tag: message for message in self._unposted if message.is_outgoing}
-        self._posted = deque[Message]()
-        self._arrived: dict[int, Message] = {}
+        self._unsent = {delivery.tag: delivery for delivery in self._unposted if delivery.is_outgoing}
+        self._posted = deque[Delivery]()
+        self._arrived: dict[int, Delivery] = {}
         self._last_computed: torch.Event | None = None
 
-    def send(self, parcel: Parcel, peer: int, tag: int) -> None:
+    def send(self, content: ActivationMessage, peer: int, tag: int) -> None:
         """Send tensors that the present stream computes, without waiting; they must not change until `finish`."""
-        message = self._unsent.pop(tag)
-        message.header.copy_(encode_header(parcel))
-        message.header[SENT_AT] = round(1e9 * SYSTEM.wall())
-        message.header_handle = self._group.isend(message.header, peer, tag)
-        message.parcel = parcel
-        message.computed = record_event(self._stream.device)
-        self._last_computed = message.computed
+        delivery = self._unsent.pop(tag)
+        delivery.header.copy_(encode_header(content))
+        delivery.header[SENT_AT] = round(1e9 * SYSTEM.wall())
+        delivery.header_handle = self._group.isend(delivery.header, peer, tag)
+        delivery.content = content
+        delivery.computed = record_event(self._stream.device)
+        self._last_computed = delivery.computed
         self.progress()
 
     def has_arrived(self, tag: int) -> bool:
         return tag in self._arrived
 
-    def receive(self, tag: int) -> Parcel:
+    def receive(self, tag: int) -> ActivationMessage:
         """Wait for tensors, to be used in the present stream."""
         self._wait_until(lambda: self.has_arrived(tag))
-        message = self._arrived.pop(tag)
-        for tensor in message.parcel.tensors:
+        delivery = self._arrived.pop(tag)
+        for tensor in delivery.content.tensors:
             tensor.record_stream(torch.accelerator.current_stream())
-        return message.parcel
+        return delivery.content
 
     def finish(self) -> None:
         """Wait for all transfers, so that none runs beside an operation of another NCCL communicator."""
@@ -122,49 +122,49 @@ class DeviceMessages:
     def progress(self) -> None:
         """Post the next sends and receives in their fixed order, and verify those that have arrived; doesn't wait."""
         while self._unposted and self._can_post(self._unposted[0]):
-            message = self._unposted.popleft()
+            delivery = self._unposted.popleft()
             with self._stream:
-                (self._post_send if message.is_outgoing else self._post_receive)(message)
-                message.finished = record_event(self._stream.device)
-            self._posted.append(message)
+                (self._post_send if delivery.is_outgoing else self._post_receive)(delivery)
+                delivery.finished = record_event(self._stream.device)
+            self._posted.append(delivery)
         while self._posted and _has_happened(self._posted[0].finished):
-            message = self._posted.popleft()
-            if not message.is_outgoing:
-                self._accept(message)
+            delivery = self._posted.popleft()
+            if not delivery.is_outgoing:
+                self._accept(delivery)
 
-    def _can_post(self, message: Message) -> bool:
+    def _can_post(self, delivery: Delivery) -> bool:
         """Return whether a message's header has been sent or received; begin to receive it if necessary.
 
         A send waits until its header has left: what is posted must end even if this host blocks on its device.
         """
-        if message.header_handle is None and not message.is_outgoing:
-            message.header_handle = self._group.irecv(message.header, message.peer, message.tag)
-        return message.header_handle is not None and message.header_handle.done
+        if delivery.header_handle is None and not delivery.is_outgoing:
+            delivery.header_handle = self._group.irecv(delivery.header, delivery.peer, delivery.tag)
+        return delivery.header_handle is not None and delivery.header_handle.done
 
-    def _post_send(self, message: Message) -> None:
+    def _post_send(self, delivery: Delivery) -> None:
         """Queue a message's tensors and their digest for sending, to start once the device has computed them."""
-        assert message.computed is not None
-        self._stream.wait_event(message.computed)
-        for tensor in message.parcel.tensors:
+        assert delivery.computed is not None
+        self._stream.wait_event(delivery.computed)
+        for tensor in delivery.content.tensors:
             tensor.record_stream(self._stream)
-        tensors = [*map(flat, message.parcel.tensors)]
-        message.parcel = Parcel()
-        self._launch(_as_bytes(message.peer, [*tensors, self._digest(tensors, message.header)]), [])
+        tensors = [*map(flat, delivery.content.tensors)]
+        delivery.content = ActivationMessage()
+        self._launch(_as_bytes(delivery.peer, [*tensors, self._digest(tensors, delivery.header)]), [])
 
-    def _post_receive(self, message: Message) -> None:
+    def _post_receive(self, delivery: Delivery) -> None:
         """Allocate the tensors that a header describes, and start to receive them with their digest.
 
         Each tensor gets memory of its own, as with the built-in transport: kernels may give other bits at another
         alignment.
         """
         device = self._stream.device
-        shapes, parcel = decode_header(message.header)
+        shapes, content = decode_header(delivery.header)
         allocated = tuple(torch.empty(shape, dtype=dtype, device=device) for dtype, shape in shapes)
-        message.parcel = parcel._replace(tensors=allocated)
-        tensors = [*map(flat, message.parcel.tensors)]
+        delivery.content = content._replace(tensors=allocated)
+        tensors = [*map(flat, delivery.content.tensors)]
         sent_digest = torch.empty(1, dtype=torch.int64, device=device)
-        self._launch([], _as_bytes(message.peer, [*tensors, sent_digest]))
-        message.digests = begin_to_fetch(torch.cat([sent_digest, self._digest(tensors, message.header)]))
+        self._launch([], _as_bytes(delivery.peer, [*tensors, sent_digest]))
+        delivery.digests = begin_to_fetch(torch.cat([sent_digest, self._digest(tensors, delivery.header)]))
 
     def _launch(self, sends: Messages, receives: Messages) -> None:
         """Start sends and receives; if the backend fails, interrupt the attempt on all members."""
@@ -186,13 +186,13 @@ class DeviceMessages:
             total += sums.sum()
         return total
 
-    def _accept(self, message: Message) -> None:
+    def _accept(self, delivery: Delivery) -> None:
         """Mark a received message as arrived; interrupt the attempt if its digest is wrong."""
-        assert message.digests is not None
-        sent_digest, computed = message.digests.tolist()
+        assert delivery.digests is not None
+        sent_digest, computed = delivery.digests.tolist()
         if sent_digest != computed:
             self._interrupt(RuntimeError("tensors from another stage have arrived with a wrong digest"))
-        self._arrived[message.tag] = message
+        self._arrived[delivery.tag] = delivery
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
         """Keep the transfers going until `done` is true; interrupt the attempt on all members at a timeout."""
@@ -225,10 +225,10 @@ class DeviceMessages:
         return [self._group.members[(self._posted or self._unposted)[0].peer]]
 
 
-def _message_of(transfer: Transfer, member: int) -> Message:
+def _message_of(transfer: Transfer, member: int) -> Delivery:
     """Describe a transfer of an activation or its gradient as the send or receive of rank `member`."""
     is_outgoing = transfer.sender == member
-    return Message(
+    return Delivery(
         peer=transfer.receiver if is_outgoing else transfer.sender,
         tag=message_tag(transfer.micro_batch, transfer.edge, back=transfer.is_gradient),
         is_outgoing=is_outgoing,

@@ -19,7 +19,7 @@ from elaswave.core.wrong_results import note_left_out
 from elaswave.engines.pipeline.build import build_stage
 from elaswave.engines.pipeline.data.dataset import Dataset
 from elaswave.engines.pipeline.data.micro_batches import MicroBatches
-from elaswave.engines.pipeline.data.sample_schedule import Course
+from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule
 from elaswave.engines.pipeline.data.torch_dataset import Collate, as_indexed_dataset
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles.gradient_stand_ins import GradientStandIns
@@ -142,13 +142,13 @@ class ModelHandle:
         loaded = before.script_modules.loaded_weights
         self.stage.layers.load({before.parameter_table.parameters[n].name: loaded[n] for n in loaded}, strict=False)
 
-    def follow(self, course: Course) -> None:
-        """Train a course that begins at the job's place. With a length in tokens, that decides the last step."""
+    def follow(self, sample_schedule: SampleSchedule) -> None:
+        """Train these samples from now on. With a length in tokens, that decides the last step."""
         member = self._engine.member
-        self.batches.course = course
-        self.stage.set_seed(course.seed)
-        if course.last_step != member.config.training.steps:
-            member.set_length(course.last_step)
+        self.batches.sample_schedule = sample_schedule
+        self.stage.set_seed(sample_schedule.seed)
+        if sample_schedule.last_step != member.config.training.steps:
+            member.set_length(sample_schedule.last_step)
             if member.run_folder is not None and member.index == 0:
                 with suppress(OSError):  # a full disk must not end the training
                     write_config(member.run_folder, member.config.model_dump(mode="json"))
@@ -259,7 +259,7 @@ class ModelHandle:
             own_part, shard_weights = shard_weights.tensor_split([count(parts[engine.shards.index])])
             spans = [[(start - weight.start, stop - weight.start) for start, stop in part] for part in parts]
             member.world().all_gather(own_part, value.view(-1), spans)
-            target.copy_(value)  # does nothing unless a slice's elements lie apart
+            target.copy_(value)  # does nothing unless a weight shard's elements lie apart
         return values
 
     def _value_lookup(self) -> Callable[[int], torch.Tensor]:

@@ -150,7 +150,9 @@ class OptimizerHandle:
         if not (training.train_tokens and getattr(schedule, "func", None) is WarmupCosine):
             return scheduled.at
         at_tokens = lru_cache(STEPS_KEPT)(scheduled.at)
-        return lambda step: at_tokens(max(1, min(self.model.batches.course.tokens_after(step), training.train_tokens)))
+        return lambda step: at_tokens(
+            max(1, min(self.model.batches.sample_schedule.tokens_after(step), training.train_tokens))
+        )
 
     @property
     def schema(self) -> Schema:

@@ -103,7 +103,7 @@ class ScriptOptimizers:
             for group in optimizer.param_groups
         ]
         numbers = {name: number for number, of_group in enumerate(places) for name in of_group}
-        stored = self._engine.stage.layers.parameter_table.parameters  # with groups of workers, these are slices
+        stored = self._engine.stage.layers.parameter_table.parameters  # with groups of workers, these are weight shards
         # A frozen weight is in its group, as it may be unfrozen; it is not among those that identify the group.
         trained = {name: numbers[name] for each, name in names.items() if each.requires_grad} or numbers
         groups = replace(
@@ -117,7 +117,7 @@ class ScriptOptimizers:
         schedule = schedule if scheduler is None else scheduler_copier(scheduler, optimizer)
         num_schedules = len(self._schedules)
         rule = self._find_rule(imitator, groups, schedule, whole if whole or is_one_of_several else None)
-        imitator.check_whole_steps(rule.groups.whole)
+        imitator.check_unsharded_steps(rule.groups.whole)
         planned = self._schedules[-1] if len(self._schedules) > num_schedules else None
         self._options.append(ScriptOptions(optimizer, rule, planned, scheduler, imitator))
         return replace(rule, options=self._options[-1].at)

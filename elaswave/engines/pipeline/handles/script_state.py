@@ -65,7 +65,7 @@ class ScriptState:
         self._names = names
         layers = engine.stage.layers
         self._indices = {weight.name: index for index, weight in enumerate(layers.whole.parameter_table.parameters)}
-        self._slices = grouped((weight.name, weight) for weight in layers.parameter_table.parameters)
+        self._weight_shards = grouped((weight.name, weight) for weight in layers.parameter_table.parameters)
         self._kept = state_names(rule)
         self._views = list[StateView]()
         self._given = dict[Any, State]()  # what the optimizers had when the loop began, until a step is committed
@@ -77,7 +77,7 @@ class ScriptState:
 
     def _place_of(self, name: str) -> tuple[Range, int, Mapping[str, str]]:
         """Return a range of a weight, the number of its group in the optimizer, and the kind that holds each state."""
-        span = self._slices[name][0].start, self._slices[name][0].stop
+        span = self._weight_shards[name][0].start, self._weight_shards[name][0].stop
         rule = self._rule
         number = rule.groups.number_of(span)
         kinds = (
@@ -106,7 +106,7 @@ class ScriptState:
             if unknown := [key for key in state.keys() - kinds - counts.keys() if state[key] is not None]:
                 raise ConfigError("optimizer", f"state {unknown[0]!r} of {name}", "its steps keep no such state")
             of_group = {key: scalars.setdefault(f"{group}.{key}", own.get(key, 0)) for key in counts}
-            for weight in self._slices[name]:
+            for weight in self._weight_shards[name]:
                 if not state or own != of_group:
                     lagging[weight.start, weight.stop] = {FRESH: not state, **own}
                 for key in [key for key in kinds if state.get(key) is not None]:

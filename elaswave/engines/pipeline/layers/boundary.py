@@ -8,7 +8,7 @@ A layer's output is taken apart into tensors and their nesting, and the next lay
 - A tensor's gradient is summed completely, and gets the tensor's strides, before it enters the layer below.
 - A tensor that no later layer uses gets no gradient, as zeros could become NaN in its branch of the graph.
 
-`to_parcel` and `from_parcel` only move the result to another worker.
+`to_message` and `from_message` only move the result to another worker.
 """
 
 from collections import Counter
@@ -23,7 +23,7 @@ from elaswave.base.grouping import grouped
 from elaswave.base.tensor_blocks import ALIGNMENT
 from elaswave.engines.pipeline.layers import containers
 from elaswave.engines.pipeline.layers.containers import Nesting, Unsendable
-from elaswave.engines.pipeline.layers.messages import DESCRIPTION_BYTES_MAX, DTYPES, Parcel, description_of
+from elaswave.engines.pipeline.layers.messages import DESCRIPTION_BYTES_MAX, DTYPES, ActivationMessage, description_of
 from elaswave.engines.pipeline.layers.modules import tensors_in
 from elaswave.errors import ConfigError
 
@@ -104,7 +104,7 @@ def _take_apart(output: Any) -> Activations:
     if type(nesting) is int:
         return Activations([_settled(output)])
     activations = _with_overlaps_as_views([*indices], nesting)
-    if (size := len(description_of(to_parcel(activations)))) > DESCRIPTION_BYTES_MAX:
+    if (size := len(description_of(to_message(activations)))) > DESCRIPTION_BYTES_MAX:
         limit = f"whose description takes {size} bytes, of at most {DESCRIPTION_BYTES_MAX}"
         raise Unsendable(f"{len(indices)} tensors and other values, {limit}; stack them into fewer tensors")
     return activations
@@ -149,41 +149,41 @@ _enter: Callable[..., torch.Tensor] = super(torch.autograd.Function, Boundary).a
 # -- at a cut --------------------------------------------------------------------------------------------------
 
 
-def to_parcel(activations: Activations) -> Parcel:
+def to_message(activations: Activations) -> ActivationMessage:
     """Return activations as a message, which shares their memory."""
     tensors, nesting, leaves = activations
-    return Parcel(
+    return ActivationMessage(
         tensors=tuple(map(_in_memory_order, tensors)),
         takes_gradient=tuple(x.requires_grad for x in tensors),
         form=[[x.stride() for x in tensors], nesting, leaves],
     )
 
 
-def from_parcel(parcel: Parcel) -> tuple[Activations, tuple[torch.Tensor, ...]]:
-    """Undo `to_parcel`. Also returns the leaves of the graph, whose gradients the previous stage needs."""
-    all_strides, nesting, leaves = parcel.form
+def from_message(message: ActivationMessage) -> tuple[Activations, tuple[torch.Tensor, ...]]:
+    """Undo `to_message`. Also returns the leaves of the graph, whose gradients the previous stage needs."""
+    all_strides, nesting, leaves = message.form
     # With `.data`, each tensor counts its own versions, although one payload holds them all.
     tensors = [
         x.as_strided(x.shape, strides).data.requires_grad_(takes_gradient)
-        for x, strides, takes_gradient in zip(parcel.tensors, all_strides, parcel.takes_gradient, strict=True)
+        for x, strides, takes_gradient in zip(message.tensors, all_strides, message.takes_gradient, strict=True)
     ]
     return _with_own_nodes(Activations(tensors, nesting, leaves)), tuple(x for x in tensors if x.requires_grad)
 
 
-def gradients_to_parcel(gradients: Sequence[torch.Tensor | None], inputs: Sequence[torch.Tensor]) -> Parcel:
+def gradients_to_message(gradients: Sequence[torch.Tensor | None], inputs: Sequence[torch.Tensor]) -> ActivationMessage:
     """Return the gradients of received tensors as a message.
 
     Its form lists the absent ones. They travel as zeros, so that the receiver knows the size in advance.
     """
     pairs = zip(gradients, inputs, strict=True)
     tensors = tuple(x.new_zeros(x.shape) if gradient is None else _in_memory_order(gradient) for gradient, x in pairs)
-    return Parcel(tensors, form=[number for number, gradient in enumerate(gradients) if gradient is None])
+    return ActivationMessage(tensors, form=[number for number, gradient in enumerate(gradients) if gradient is None])
 
 
-def gradients_from_parcel(parcel: Parcel, all_strides: Sequence[Strides]) -> list[torch.Tensor | None]:
-    """Undo `gradients_to_parcel`, for outputs that had these strides."""
-    pairs = enumerate(zip(parcel.tensors, all_strides, strict=True))
-    return [None if number in parcel.form else x.as_strided(x.shape, strides) for number, (x, strides) in pairs]
+def gradients_from_message(message: ActivationMessage, all_strides: Sequence[Strides]) -> list[torch.Tensor | None]:
+    """Undo `gradients_to_message`, for outputs that had these strides."""
+    pairs = enumerate(zip(message.tensors, all_strides, strict=True))
+    return [None if number in message.form else x.as_strided(x.shape, strides) for number, (x, strides) in pairs]
 
 
 def _in_memory_order(x: torch.Tensor) -> torch.Tensor:

@@ -29,7 +29,7 @@ from elaswave.engines.pipeline.layers.seeding import OwnKeys, first_keys, own_ge
 from elaswave.engines.pipeline.layers.spec import FLOAT32, FROZEN, LayerSpec, LossSum, ScriptLayer, marked, model_error
 from elaswave.engines.pipeline.losses.loss import is_summed
 from elaswave.engines.pipeline.models.shape import SMALL_SHARE
-from elaswave.engines.pipeline.parallel.group import Mates
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.errors import ConfigError
 from elaswave.state.zero.parameter_table import ParameterTable, ParameterUse, make_parameter_table
 lazy from elaswave.engines.pipeline.layers.copying import copy_of
@@ -43,7 +43,7 @@ class Layers:
     Attributes:
         mates: this worker's position in its group, and the exchanges with the others.
         whole: the layers as a job without groups has them.
-        salts: by layer, a further part of its random keys, if a group's positions must draw different numbers.
+        salts: by layer, a further part of its random keys, if a group's ranks must draw different numbers.
         norm_limits: the `max_norm` of embeddings, by index of the parameter.
         structure: a digest of the kinds of the layers' modules.
         bias_rates: the step size of routers' biases, by index of the parameter.
@@ -69,7 +69,7 @@ class Layers:
         self._model = model
         self.seed = seed
         self.weights_seed = seed  # the job may choose another one when its workers have built their layers
-        self.mates = Mates()
+        self.mates = ModelParallelGroup()
         self.whole: Layers = self
         self.salts: dict[int, tuple[int, ...]] = {}
         self.loss_layer = loss_layer
@@ -307,9 +307,9 @@ class Layers:
             values = {name: parameter.detach() for name, parameter in self._build_untied(number).named_parameters()}
         return [values[parameter.uses[0][1]] for parameter in parameters]
 
-    def enter(self, position: int) -> None:
+    def enter(self, rank: int) -> None:
         """Set this worker's position in its group, which its rank decides, before it holds any layer."""
-        self.mates.position = position
+        self.mates.rank = rank
 
     def set_costs(self, costs: Sequence[float]) -> None:
         """Use these costs of the layers' forwards from now on, such as measured ones; the same on every worker."""

@@ -30,7 +30,7 @@ PAYLOAD_BYTES_MAX = 1 << 34
 Shapes = Sequence[tuple[torch.dtype, tuple[int, ...]]]
 
 
-class Parcel(NamedTuple):
+class ActivationMessage(NamedTuple):
     """The content of a message.
 
     Attributes:
@@ -52,25 +52,25 @@ def message_tag(micro_batch: int, edge: int, *, back: bool) -> int:
     return TAG_BASE + ((micro_batch * SEGMENTS_MAX + edge) * 2 + back) * 2
 
 
-def description_of(parcel: Parcel) -> bytes:
+def description_of(message: ActivationMessage) -> bytes:
     """Return all of a message but its tensors' elements, as JSON."""
-    kinds = [(DTYPES.index(tensor.dtype), tensor.shape) for tensor in parcel.tensors]
-    return _to_json([kinds, parcel.takes_gradient, parcel.form]).encode()
+    kinds = [(DTYPES.index(tensor.dtype), tensor.shape) for tensor in message.tensors]
+    return _to_json([kinds, message.takes_gradient, message.form]).encode()
 
 
 _to_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
-def encode_header(parcel: Parcel) -> torch.Tensor:
+def encode_header(message: ActivationMessage) -> torch.Tensor:
     """Return the header that describes a message, (HEADER_WORDS,) int64."""
-    description = description_of(parcel)
+    description = description_of(message)
     words = np.zeros(HEADER_WORDS, np.int64)
     words[DESCRIPTION_BYTES] = len(description)
     words[DESCRIPTION:].view(np.uint8)[: len(description)] = np.frombuffer(description, np.uint8)
     return torch.from_numpy(words)
 
 
-def decode_header(header: torch.Tensor) -> tuple[Shapes, Parcel]:
+def decode_header(header: torch.Tensor) -> tuple[Shapes, ActivationMessage]:
     """Return the dtypes and shapes that a header describes, and the message without its tensors."""
     words = header.numpy()
     try:
@@ -80,16 +80,16 @@ def decode_header(header: torch.Tensor) -> tuple[Shapes, Parcel]:
         if any(type(number) is not int or number < 0 for kind, shape in kinds for number in (kind, *shape)):
             raise ValueError("a dtype or a size is no natural number")
         shapes = [(DTYPES[kind], tuple(shape)) for kind, shape in kinds]
-        return shapes, Parcel((), tuple(map(bool, takes_gradient)), form)
+        return shapes, ActivationMessage((), tuple(map(bool, takes_gradient)), form)
     except (ValueError, TypeError, IndexError, RecursionError) as error:
         raise ProtocolError(f"a message whose header can't be read: {error}") from error
 
 
-def allocate_for_header(header: torch.Tensor, *, pinned: bool = False) -> tuple[torch.Tensor, Parcel]:
+def allocate_for_header(header: torch.Tensor, *, pinned: bool = False) -> tuple[torch.Tensor, ActivationMessage]:
     """Allocate the payload that a header describes; return it, (bytes,) uint8, and the message with views of it."""
-    shapes, parcel = decode_header(header)
+    shapes, message = decode_header(header)
     payload, views = allocate_payload(shapes, pinned=pinned)
-    return payload, parcel._replace(tensors=views)
+    return payload, message._replace(tensors=views)
 
 
 def shapes_of(tensors: Sequence[torch.Tensor]) -> Shapes:

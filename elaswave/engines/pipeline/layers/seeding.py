@@ -87,14 +87,14 @@ class SeededLayers:
         """Seed all generators for each layer's next call, as the layers may draw from others by now."""
         self._observed.clear()
 
-    def call[T](self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
+    def call[T](self, number: int, samples: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
         """Call a layer with seeded generators, and give these their states back."""
         is_observed = number in self._observed
         shared = self._drawn_from[number] if is_observed else self.generators
         own_keys = self._own_keys.get(number, {})
         if not shared and not own_keys:
             return layer(*inputs)
-        key = _hash(repr((self._seed, number, *position, *self._salts.get(number, ()))))
+        key = _hash(repr((self._seed, number, *samples, *self._salts.get(number, ()))))
         with rng_resharding.restoring((*shared, *own_keys)):
             for generator in shared:
                 rng_resharding.seed(generator, key)

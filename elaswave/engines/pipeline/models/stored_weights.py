@@ -27,7 +27,7 @@ from elaswave.base.patches import Patch
 from elaswave.engines.pipeline.layers.spec import NEEDS_VALUES
 from elaswave.engines.pipeline.models import hub
 from elaswave.errors import ConfigError
-from elaswave.state.weight_shards import Slice, part_of
+from elaswave.state.weight_shards import WeightShard, part_of
 
 WEIGHTS_INTERNALS = Patch(
     name="weights-internals",
@@ -98,10 +98,10 @@ class StoredWeights:
             if self.has_all(name for name, _ in (*module.named_parameters(path), *module.named_buffers(path))):
                 vars(module)["_is_hf_initialized"] = True
 
-    def fill(self, module: nn.Module, name: str, experts: Mapping[str, Slice]) -> None:
+    def fill(self, module: nn.Module, name: str, experts: Mapping[str, WeightShard]) -> None:
         """Copy the stored values into the parameters and buffers of `module`, whose path in the model is `name`.
 
-        Of the weights in `experts`, only these slices are read and written.
+        Of the weights in `experts`, only these weight shards are read and written.
         """
         parameters = module.named_parameters() if NEEDS_VALUES.get() else ()
         tensors = {f"{name}.{key}": value for key, value in (*parameters, *module.named_buffers())}
@@ -153,8 +153,8 @@ class StoredWeights:
                 why = f"{problem} {', '.join(sorted(names)[:MAX_NAMES])}{more}; {REMEDY}"
                 raise ConfigError("model.path", str(self._folder), why)
 
-    def _values(self, names: Collection[str], experts: Mapping[str, Slice]) -> Mapping[str, torch.Tensor]:
-        """Read and convert the values of these tensors, which the files have; of those in `experts` only a slice."""
+    def _values(self, names: Collection[str], experts: Mapping[str, WeightShard]) -> Mapping[str, torch.Tensor]:
+        """Read and convert the values of these tensors, which the files have; of those in `experts` only a shard."""
         if not names:
             return {}
         wanted = {self._stored_as[name] for name in names}
@@ -164,7 +164,7 @@ class StoredWeights:
             stored |= self._read_experts(keys[name], part)
         if stored.keys() <= self._only_renamed:  # transformers would go through the whole model for each layer
             return {name: stored[keys[self._stored_as[name]][0]] for name in names}
-        self._reshape(experts, Slice.shape_of)
+        self._reshape(experts, WeightShard.shape_of)
         with silenced():
             report = self._convert(stored, "cpu")
         loaded = self._stored_as.keys() - report.missing_keys
@@ -173,23 +173,25 @@ class StoredWeights:
         values = {name: self._model.get_parameter_or_buffer(name).detach() for name in wanted}
         for path in {name.rpartition(".")[0] for name in loaded}:  # not the whole model, as each layer comes here
             self._model.get_submodule(path).to_empty(device="meta", recurse=False)
-        self._reshape(experts, Slice.whole_shape)
+        self._reshape(experts, WeightShard.whole_shape)
         return {name: values[self._stored_as[name]] for name in names}
 
-    def _reshape(self, experts: Mapping[str, Slice], shape_of: Callable[[Slice, Sequence[int]], Sequence[int]]) -> None:
+    def _reshape(
+        self, experts: Mapping[str, WeightShard], shape_of: Callable[[WeightShard, Sequence[int]], Sequence[int]]
+    ) -> None:
         """Change the shapes that transformers expects for some weights."""
         for name, part in experts.items():
             weight = self._model.get_parameter(name)
             weight.data = torch.empty(shape_of(part, weight.shape), device="meta")
 
-    def _read_experts(self, keys: Sequence[str], part: Slice) -> dict[str, torch.Tensor]:
-        """Return what the files have for a slice of one weight's experts, whether they store them singly or stacked."""
+    def _read_experts(self, keys: Sequence[str], part: WeightShard) -> dict[str, torch.Tensor]:
+        """Return what the files have for a shard of one weight's experts, whether they store them singly or stacked."""
         stored = dict[str, torch.Tensor]()
         for alike in grouped((NUMBER.sub("", key), key) for key in sorted(keys, key=dot_natural_key)).values():
-            if len(alike) == 1:  # the file is mapped, so only the slice's pages are read
-                stored[alike[0]] = self._read(alike)[alike[0]].tensor_split(part.degree)[part.position]
+            if len(alike) == 1:  # the file is mapped, so only the weight shard's pages are read
+                stored[alike[0]] = self._read(alike)[alike[0]].tensor_split(part.degree)[part.rank]
             else:
-                stored |= self._read([alike[number] for number in part_of(len(alike), part.degree, part.position)])
+                stored |= self._read([alike[number] for number in part_of(len(alike), part.degree, part.rank)])
         return stored
 
     def _read(self, keys: Sequence[str]) -> dict[str, torch.Tensor]:

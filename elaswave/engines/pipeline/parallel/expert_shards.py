@@ -8,27 +8,29 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.errors import ConfigError
-from elaswave.state.weight_shards import Slice, part_of
+from elaswave.state.weight_shards import WeightShard, part_of
 
-NEEDED_EXPERTS: ContextVar[Callable[[str, Sequence[int]], Slice | None] | None] = ContextVar("experts", default=None)
-"""While a position builds a layer: a weight's name and shape -> its slice of the experts; None for other weights."""
+NEEDED_EXPERTS: ContextVar[Callable[[str, Sequence[int]], WeightShard | None] | None] = ContextVar(
+    "experts", default=None
+)
+"""While a rank builds a layer: a weight's name and shape -> its weight shard of the experts; None for other weights."""
 FILLS = (torch.ops.aten.normal_, torch.ops.aten.uniform_, torch.ops.aten.fill_, torch.ops.aten.zero_)
 NORMAL_BLOCK = 16  # torch draws normal numbers in such blocks, so it draws the same ones for a tensor and for its parts
 
 
-def needed_slices(weights: Mapping[str, torch.Tensor]) -> dict[str, Slice]:
-    """Return, for those weights of which only some experts need values, the slice with these."""
-    slice_of = NEEDED_EXPERTS.get()
-    return {name: part for name, weight in weights.items() if slice_of and (part := slice_of(name, weight.shape))}
+def needed_shards(weights: Mapping[str, torch.Tensor]) -> dict[str, WeightShard]:
+    """Return, for those weights of which only some experts need values, the weight shard with these."""
+    shard_of = NEEDED_EXPERTS.get()
+    return {name: part for name, weight in weights.items() if shard_of and (part := shard_of(name, weight.shape))}
 
 
 class OwnExperts(TorchDispatchMode):
-    """A context in which copies of some weights are made and initialised only in a slice of their experts.
+    """A context in which copies of some weights are made and initialised only in a weight shard of their experts.
 
     The numbers of the other experts are drawn, too, so all values are those of the whole layer.
     """
 
-    def __init__(self, parts: Mapping[torch.Tensor, Slice]) -> None:
+    def __init__(self, parts: Mapping[torch.Tensor, WeightShard]) -> None:
         super().__init__()
         self._parts = {(weight.data_ptr(), weight.shape): part for weight, part in parts.items()}
 
@@ -47,7 +49,7 @@ class OwnExperts(TorchDispatchMode):
             raise ConfigError("model.path", tuple(whole.shape), why)
         if whole[0].numel() % NORMAL_BLOCK:
             return func(*args, **named)
-        needed = part_of(len(whole), part.degree, part.position)
+        needed = part_of(len(whole), part.degree, part.rank)
         discarded = torch.empty_like(whole[0])
         for number, expert in enumerate(whole):
             func(expert if number in needed else discarded, *args[1:], **named)

@@ -1,8 +1,8 @@
 """The exchanges within a group of workers that compute every layer together; see `base.degrees`.
 
-Sums and rows are in order of position. All exchanges are batches of sends and receives, so no backend adds anything.
+Sums and rows are in order of rank. All exchanges are batches of sends and receives, so no backend adds anything.
 
-The backward pass of each exchange is its transpose, and the positions that share a micro-batch each begin with an equal
+The backward pass of each exchange is its transpose, and the ranks that share a micro-batch each begin with an equal
 share of the loss's gradient. So whatever they have alike, be it an activation or a norm's weight, each has a part of
 its gradient, and the step's sums add the parts. A layer whose forward pass is right then has the right gradients.
 """
@@ -35,25 +35,25 @@ class Collective(torch.autograd.Function):
         return ctx.back(gradient), None, None
 
 
-class Mates:
-    """This worker's position in its group of `size`, and its exchanges with the others. They may raise PeerLost."""
+class ModelParallelGroup:
+    """This worker's rank in its group of `size`, and its exchanges with the others. They may raise PeerLost."""
 
-    def __init__(self, degrees: Degrees = NO_GROUPS, position: int = 0) -> None:
+    def __init__(self, degrees: Degrees = NO_GROUPS, rank: int = 0) -> None:
         self.degrees = degrees
         self.tensor = degrees.tensor
         self.size = degrees.group_size
-        self.position = position
+        self.rank = rank
         self.shift: Callable[[Messages, Messages], None] | None = None  # see `Group.shift`
         self.interrupt: Callable[[Exception], NoReturn] | None = None  # ends the attempt on all members
 
     @property
     def counts_samples(self) -> bool:
-        """Whether this is the first of the positions that share a micro-batch. It reports their loss."""
-        return self.position % self.degrees.ranks_per_micro_batch == 0
+        """Whether this is the first of the ranks that share a micro-batch. It reports their loss."""
+        return self.rank % self.degrees.ranks_per_micro_batch == 0
 
     @contextmanager
     def alone(self) -> Generator[None]:
-        """Exchange nothing in this context: for trials that a newcomer makes and its mates don't. Only shapes hold."""
+        """Exchange nothing in this context: for trials that a newcomer makes and the others don't. Only shapes hold."""
         shift = self.shift
         self.shift = None
         try:
@@ -61,25 +61,25 @@ class Mates:
         finally:
             self.shift = shift
 
-    # -- among the positions that share a micro-batch --------------------------------------------------------------
+    # -- among the ranks that share a micro-batch --------------------------------------------------------------
 
     def own_range(self, length: int) -> range:
-        return part_of(length, self.tensor, self.position % self.tensor)
+        return part_of(length, self.tensor, self.rank % self.tensor)
 
     def own_part(self, x: torch.Tensor, dim: int) -> torch.Tensor:
         entries = self.own_range(x.shape[dim])
         return x.narrow(dim, entries.start, len(entries))
 
     def share_of(self, loss: torch.Tensor) -> torch.Tensor:
-        """Return the loss, with this position's share of its gradient."""
+        """Return the loss, with this rank's share of its gradient."""
         return Collective.apply(loss, torch.Tensor.detach, lambda gradient: gradient / self.tensor)
 
     def all_gather(self, part: torch.Tensor, dim: int, length: int) -> torch.Tensor:
-        """Join the positions' parts along a dimension, which then has this `length`."""
+        """Join the ranks' parts along a dimension, which then has this `length`."""
         return Collective.apply(part, partial(self._all_gather, dim, length), partial(self._reduce_scatter, dim))
 
     def reduce_scatter(self, x: torch.Tensor, dim: int) -> torch.Tensor:
-        """Return this position's part, along a dimension, of the sum over the positions."""
+        """Return this rank's part, along a dimension, of the sum over the ranks."""
         return Collective.apply(x, partial(self._reduce_scatter, dim), partial(self._all_gather, dim, x.shape[dim]))
 
     def all_reduce(self, x: torch.Tensor) -> torch.Tensor:
@@ -87,22 +87,22 @@ class Mates:
 
     def _all_gather(self, dim: int, length: int, part: torch.Tensor) -> torch.Tensor:
         whole = part.new_empty(*part.shape[:dim], length, *part.shape[dim:][1:])
-        peers = self.degrees.tensor_group(self.position)
+        peers = self.degrees.tensor_group(self.rank)
         self._exchange(peers, [part.contiguous()] * self.tensor, whole.tensor_split(self.tensor, dim))
         return whole
 
     def _reduce_scatter(self, dim: int, x: torch.Tensor) -> torch.Tensor:
-        peers = self.degrees.tensor_group(self.position)
+        peers = self.degrees.tensor_group(self.rank)
         parts = [part.contiguous() for part in x.tensor_split(self.tensor, dim)]
-        kept = parts[self.position % self.tensor]
-        first, *others = addends = [kept if peer == self.position else torch.empty_like(kept) for peer in peers]
+        kept = parts[self.rank % self.tensor]
+        first, *others = addends = [kept if peer == self.rank else torch.empty_like(kept) for peer in peers]
         self._exchange(peers, parts, addends)
         return reduce(torch.add, others, first.float() if len(others) > 1 else first).to(x.dtype)  # rounded once
 
     def _exchange(self, peers: range, outgoing: Sequence[torch.Tensor], places: Sequence[torch.Tensor]) -> None:
-        """Send a tensor to each of these positions, which include this one, and fill a place with one from each."""
+        """Send a tensor to each of these ranks, which include this one, and fill a place with one from each."""
         sends = {peer: tensor.contiguous() for peer, tensor in zip(peers, outgoing, strict=True)}
-        kept = sends.pop(self.position)
+        kept = sends.pop(self.rank)
         receives = {peer: place.contiguous() for peer, place in zip(peers, places, strict=True) if peer in sends}
         if self.shift is None:
             receives = {peer: torch.zeros_like(place) for peer, place in receives.items()}
@@ -112,7 +112,7 @@ class Mates:
             if (arrived := receives.get(peer, kept)) is not place:
                 place.copy_(arrived)
 
-    # -- among all positions ---------------------------------------------------------------------------------------
+    # -- among all ranks ---------------------------------------------------------------------------------------
 
     def through_experts(
         self,
@@ -126,15 +126,15 @@ class Mates:
 
         `hidden` is (tokens, width), and the others are (tokens, choices), as in transformers.
         """
-        # 1. Sort the rows by expert, and tell all positions how many there are.
+        # 1. Sort the rows by expert, and tell all ranks how many there are.
         choices = chosen.flatten()
         order = choices.argsort(stable=True)
         tokens = order // chosen.shape[1]
         inverse = order.argsort()
         own_counts = (choices[:, None] == torch.arange(num_experts, device=choices.device)).sum(0)
-        table = own_counts.new_zeros(self.size, 2, num_experts)  # each position's counts, and their complements
+        table = own_counts.new_zeros(self.size, 2, num_experts)  # each rank's counts, and their complements
         self._exchange(range(self.size), [torch.stack([own_counts, ~own_counts])] * self.size, table.unbind())
-        arriving = table[:, 0].tensor_split(self.size, 1)[self.position]  # by position and own expert
+        arriving = table[:, 0].tensor_split(self.size, 1)[self.rank]  # by rank and own expert
         sent, received = self._read_sizes(table)
 
         def there(rows: torch.Tensor, index: torch.Tensor = order) -> torch.Tensor:
@@ -150,14 +150,14 @@ class Mates:
         experts = torch.arange(arriving.numel(), device=rows.device) % arriving.shape[1]
         experts = experts.repeat_interleave(arriving.flatten(), output_size=len(rows))[:, None]
         is_idle = not len(rows)
-        if is_idle:  # a row of zeros keeps this position in the backward pass, where its mates wait for it
+        if is_idle:  # a row of zeros keeps this rank in the backward pass, where the others wait for it
             rows, experts = (functional.pad(x, (0, 0, 0, 1)) for x in (rows, experts))
         results = own_experts(rows, experts, rows.new_ones(len(rows), 1))
         returned = Collective.apply(results[:0] if is_idle else results, back, there)
         return (returned.unflatten(0, chosen.shape) * weights[..., None]).sum(1).to(hidden.dtype)
 
     def _read_sizes(self, table: torch.Tensor) -> tuple[list[int], list[int]]:
-        """Return how many rows go to each position, and come from it. The host waits for all routers here.
+        """Return how many rows go to each rank, and come from it. The host waits for all routers here.
 
         An aborted exchange leaves arbitrary values, which must not become sizes; the complements reveal them.
         """
@@ -165,14 +165,14 @@ class Mates:
         is_damaged = any(complements != [~count for count in counts] for counts, complements in rows)
         if is_damaged and self.shift and self.interrupt:
             self.interrupt(RuntimeError("the counts of a group's tokens have arrived damaged"))
-        experts = [part_of(table.shape[-1], self.size, position) for position in range(self.size)]
-        own_counts, _ = rows[self.position]
-        own_experts = experts[self.position]
+        experts = [part_of(table.shape[-1], self.size, rank) for rank in range(self.size)]
+        own_counts, _ = rows[self.rank]
+        own_experts = experts[self.rank]
         sent = [sum(own_counts[held.start : held.stop]) for held in experts]
         return sent, [sum(counts[own_experts.start : own_experts.stop]) for counts, _ in rows]
 
     def _all_to_all(self, sent: Sequence[int], received: Sequence[int], rows: torch.Tensor) -> torch.Tensor:
-        """Send so many consecutive rows to each position, and return those of all positions, in their order."""
+        """Send so many consecutive rows to each rank, and return those of all ranks, in their order."""
         arriving = rows.new_empty(sum(received), *rows.shape[1:])
         self._exchange(range(self.size), rows.split(sent), arriving.split(received))
         return arriving

@@ -1,7 +1,7 @@
-"""How a group cuts a model: a *style* for patterns of names, in which `*` stands for one part of a name.
+"""How a group shards a model: a *style* for patterns of names, in which `*` stands for one part of a name.
 
-A model gives them as transformers does, in the dicts `tp_plan` and `ep_plan`. Matrices are cut by columns and rows as
-in https://arxiv.org/abs/1909.08053.
+A model gives them as transformers does, in the dicts `tp_plan` and `ep_plan`. Matrices are sharded by columns and rows
+as in https://arxiv.org/abs/1909.08053.
 """
 
 import re
@@ -16,7 +16,7 @@ from elaswave.engines.pipeline.models.build import PretrainedModel
 from elaswave.engines.pipeline.models.cutting import CutLM
 from elaswave.engines.pipeline.models.gpt import GPT
 from elaswave.errors import ConfigError
-from elaswave.state.weight_shards import Slice
+from elaswave.state.weight_shards import WeightShard
 
 COLUMNS = {"colwise": 1, "unit_colwise": 1, "packed_colwise": 2, "colwise_qkv": 3}  # with the blocks of their matrices
 GATHERED = "colwise_gather_output"
@@ -28,7 +28,7 @@ SEQUENCE = "sequence_parallel"  # a layer in which only the modules with matrice
 EXPERTS = "ep_dispatch_experts"  # a module that computes all experts
 BY_EXPERT = "grouped_gemm"  # a parameter of it whose first dimension is the expert
 REPLICATED = "replicate"
-# With these, transformers mends gradients, which need nothing here; see `mates`.
+# With these, transformers mends gradients, which need nothing here; see `group`.
 UNCUT_STYLES = (REPLICATED, "replicated_with_grad_allreduce", "mla_kv_a_proj", "local_params")
 STYLES = {*MATRICES, EMBEDDING, SEQUENCE, EXPERTS, BY_EXPERT, *UNCUT_STYLES}
 
@@ -76,14 +76,14 @@ class ParallelPlan:
         """Return the style of a weight, or else that of the nearest module around it that has one."""
         return name and (self.style_of(name) or self.style_around(name.rpartition(".")[0]))
 
-    def slice_of(self, name: str, shape: Sequence[int], degrees: Degrees, position: int) -> Slice | None:
-        """Return the slice that a position has of a weight; None if it has all."""
+    def shard_of(self, name: str, shape: Sequence[int], degrees: Degrees, rank: int) -> WeightShard | None:
+        """Return the weight shard that a rank has of a weight; None if it has all."""
         style = self.style_around(name)
         dim = int(style in (*ROWS, SPLIT_INPUT))
         if style not in (*MATRICES, EMBEDDING, BY_EXPERT) or dim >= len(shape):
             return None
         degree = degrees.group_size if style == BY_EXPERT else degrees.tensor
-        return Slice(dim, COLUMNS.get(style, 1), degree, position % degree, shape[dim])
+        return WeightShard(dim, COLUMNS.get(style, 1), degree, rank % degree, shape[dim])
 
     def unused_patterns(self, names: Sequence[str]) -> list[str]:
         used = {key for name in names for key in self._matching_keys(name)}

@@ -1,7 +1,7 @@
-"""The layers of a model as one position of a group has them; `base.degrees` explains groups.
+"""The layers of a model as one rank of a group has them; `base.degrees` explains groups.
 
-The slices that one position has of a layer form a further unit. So shards, snapshots, migration, digests and the norm
-see nothing new. Parameters that are not cut stay in the layer's unit, which all positions hold.
+The weight shards that one rank has of a layer form a further unit. So shards, snapshots, migration, digests and the
+norm see nothing new. Parameters that are not sharded stay in the layer's unit, which all ranks hold.
 """
 
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -23,49 +23,49 @@ from elaswave.engines.pipeline.models.cutting import CutLM
 from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.engines.pipeline.parallel.expert_shards import NEEDED_EXPERTS
-from elaswave.engines.pipeline.parallel.group import Mates
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.plan import BY_EXPERT, GATHERED, SEQUENCE, ParallelPlan
-from elaswave.engines.pipeline.parallel.sharding import Borders, Slicer
-from elaswave.engines.pipeline.parallel.trial import compare_slices
+from elaswave.engines.pipeline.parallel.sharding import Borders, LayerSharder
+from elaswave.engines.pipeline.parallel.trial import compare_shards
 from elaswave.engines.pipeline.parallel.vocabulary import loss_by_parts
 from elaswave.errors import ConfigError
-from elaswave.state.weight_shards import Slice
+from elaswave.state.weight_shards import WeightShard
 from elaswave.state.zero.parameter_table import Parameter
 
-PROBE_SHAPE = (3, 5)  # of tokens; pieces then differ in size, and end within a sample
+PROBE_SHAPE = (3, 5)  # of tokens; sequence shards then differ in size, and end within a sample
 
 
-class SlicedLayers(Layers):
-    """The layers of a model, with a table of the slices of all positions."""
+class ShardedLayers(Layers):
+    """The layers of a model, with a table of the weight shards of all ranks."""
 
     def __init__(self, whole: Layers, model: Any, degrees: Degrees) -> None:
-        """Lay out the slices; raise ConfigError if the model can't be cut so."""
+        """Lay out the weight shards; raise ConfigError if the model can't be sharded so."""
         vars(self).update(vars(whole))
         self.whole = whole
-        self.mates = Mates(degrees)
+        self.group = ModelParallelGroup(degrees)
         self.salts = {}
         self._plan = ParallelPlan(model, degrees)
         self._lay_out()
-        self.norm_limits = self._by_slice(whole.norm_limits)
-        self.bias_rates = self._by_slice(whole.bias_rates)
-        self.float32_parameters = tuple(self._by_slice(dict.fromkeys(whole.float32_parameters)))
+        self.norm_limits = self._by_shard(whole.norm_limits)
+        self.bias_rates = self._by_shard(whole.bias_rates)
+        self.float32_parameters = tuple(self._by_shard(dict.fromkeys(whole.float32_parameters)))
         self._gives_own_logits = False
         for name, index in whole.parameter_table.of_layer(self.num_layers - 1):
             shape = whole.parameter_table.parameters[index].shape
             is_head = self._plan.style_around(f"{self.names[-1]}.{name}") == GATHERED
-            if is_head and (by_parts := loss_by_parts(whole.loss_sum, self.mates, shape[0])):
+            if is_head and (by_parts := loss_by_parts(whole.loss_sum, self.group, shape[0])):
                 self.loss_sum = by_parts
                 self._gives_own_logits = True
 
-    def _by_slice(self, by_whole: Mapping[int, Any]) -> dict[int, Any]:
+    def _by_shard(self, by_whole: Mapping[int, Any]) -> dict[int, Any]:
         return {index: by_whole[source] for index, source in enumerate(self._sources) if source in by_whole}
 
-    def _slices_of(self, source: int) -> dict[tuple[int, int], Slice | None]:
-        """Return a parameter's slices by who holds them, as in `Profile.slices`; None stands for all of it."""
+    def _shards_of(self, source: int) -> dict[tuple[int, int], WeightShard | None]:
+        """Return a parameter's shards by who holds them, as in `Profile.weight_shards`; None stands for all of it."""
         parameter = self.whole.parameter_table.parameters[source]
-        degrees = self.mates.degrees
+        degrees = self.group.degrees
         names = [f"{self.names[number]}.{name}" for number, name in parameter.uses]
-        part, *others = {self._plan.slice_of(name, parameter.shape, degrees, 0) for name in names}
+        part, *others = {self._plan.shard_of(name, parameter.shape, degrees, 0) for name in names}
         if others or (part and source in self.whole.norm_limits):
             why = "is shared, but its plan cuts its uses differently" if others else "can't be cut with its max_norm"
             raise ConfigError("model", parameter.name, why)
@@ -75,15 +75,15 @@ class SlicedLayers(Layers):
         if part.length < part.blocks * part.degree or part.length % (degrees.expert if is_by_expert else part.blocks):
             entries = f"{part.length} {'experts' if is_by_expert else 'entries'} of {parameter.name}"
             raise ConfigError("parallelism", str(degrees), f"{part.degree} workers can't divide the {entries}")
-        return {(part.degree, index): part._replace(position=index) for index in range(part.degree)}
+        return {(part.degree, index): part._replace(rank=index) for index in range(part.degree)}
 
     def _lay_out(self) -> None:
-        """Make the table: first the old units with what is not cut, then a unit for each slice of an old one."""
+        """Make the table: first the old units with what is not sharded, then a unit for each shard of an old one."""
         table = self.whole.parameter_table
         units = {(unit, UNCUT): [] for unit in range(len(table.layers_by_unit))} | grouped(
             ((parameter.unit, holders), (source, part))
             for source, parameter in enumerate(table.parameters)
-            for holders, part in self._slices_of(source).items()
+            for holders, part in self._shards_of(source).items()
         )
         parameters = list[Parameter]()
         for unit, entries in enumerate(units.values()):
@@ -95,21 +95,21 @@ class SlicedLayers(Layers):
                     replace(whole, shape=shape, start=start, stop=start + prod(shape), unit=unit, part=part)
                 )
         self._sources = [source for entries in units.values() for source, _ in entries]
-        self._slices = tuple(holders for _, holders in units)
+        self._weight_shards = tuple(holders for _, holders in units)
         users = tuple(table.layers_by_unit[unit] for unit, _ in units)
         self.parameter_table = replace(table, parameters=tuple(parameters), layers_by_unit=users)
 
     def compare_with_whole(self, inputs: Any, build: Callable[[int], nn.Module] | None = None) -> None:
         """Raise ConfigError unless the group computes what one worker does; `inputs` are those of a micro-batch."""
         model = self._plan.model
-        degrees = self.mates.degrees
+        degrees = self.group.degrees
         if type(model) in (GPT, Encoder):
             return
         layers = map(build or self.whole.build, range(self.num_layers))
         if isinstance(model, CutLM):
             tokens = torch.arange(prod(PROBE_SHAPE)).view(PROBE_SHAPE)
             vocabulary = model.whole_model.config.get_text_config().vocab_size
-            if isinstance(model, CausalLM):  # its narrow copy has heads for two positions
+            if isinstance(model, CausalLM):  # its narrow copy has heads for two ranks
                 layers, vocabulary = model.narrow_layers()
                 degrees = Degrees(tensor=min(degrees.tensor, 2), expert=2)
             inputs = {
@@ -119,7 +119,7 @@ class SlicedLayers(Layers):
         else:
             self._check_patterns()
         borders = [*[Borders()] * (self.num_layers - 1), Borders(gives_own_logits=self._gives_own_logits)]
-        compare_slices(zip(self.names, layers, borders, strict=True), self._plan, degrees, inputs)
+        compare_shards(zip(self.names, layers, borders, strict=True), self._plan, degrees, inputs)
 
     def check_parts_again(self, inputs: Any) -> None:
         self.compare_with_whole(inputs, self.whole.build_with_zeros)
@@ -135,13 +135,13 @@ class SlicedLayers(Layers):
     def check_gradient_hooks(self) -> None:
         if self.has_gradient_hooks():
             why = "has hooks on gradients, of which each worker of a group sees only a part; leave them out"
-            raise ConfigError("parallelism", str(self.mates.degrees), f"the model {why}")
+            raise ConfigError("parallelism", str(self.group.degrees), f"the model {why}")
 
-    def enter(self, position: int) -> None:
-        """Set this worker's position, and let the table's layers name its slices."""
-        super().enter(position)
+    def enter(self, rank: int) -> None:
+        """Set this worker's rank, and let the table's layers name its weight shards."""
+        super().enter(rank)
         table = self.parameter_table
-        own_units = {unit for unit, (degree, index) in enumerate(self._slices) if position % degree == index}
+        own_units = {unit for unit, (degree, index) in enumerate(self._weight_shards) if rank % degree == index}
         held = {
             source: index for index, source in enumerate(self._sources) if table.parameters[index].unit in own_units
         }
@@ -149,19 +149,21 @@ class SlicedLayers(Layers):
             tuple((name, held[source]) for name, source in uses) for uses in self.whole.parameter_table.layers
         )
         self.parameter_table = replace(table, layers=layers)
-        self.salts |= dict.fromkeys(filter(self._is_on_pieces, range(self.num_layers)), (position % self.mates.tensor,))
+        self.salts |= dict.fromkeys(
+            filter(self._is_sequence_parallel, range(self.num_layers)), (rank % self.group.tensor,)
+        )
 
-    def _is_on_pieces(self, number: int) -> bool:
+    def _is_sequence_parallel(self, number: int) -> bool:
         return 0 <= number < self.num_layers and self._plan.style_of(self.names[number]) == SEQUENCE
 
     def profile(self) -> Profile:
-        return replace(super().profile(), slices=self._slices)
+        return replace(super().profile(), weight_shards=self._weight_shards)
 
     def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
         self.whole.load(state, strict=strict)
 
     def initial_weights(self, unit: int) -> list[torch.Tensor]:
-        """Return a unit's initial weights, which are slices of those of a job without groups."""
+        """Return a unit's initial weights, which are weight shards of those of a job without groups."""
         table = self.whole.parameter_table
         indices = self.parameter_table.indices_of_unit(unit)
         pairs = zip(self.parameter_table.parameters[indices], self._sources[indices], strict=True)
@@ -169,32 +171,32 @@ class SlicedLayers(Layers):
         if not parts:
             return []
         whole_unit = next(iter(parts)).unit
-        with self._needing_experts_of(self._slices[unit][1]):
+        with self._needing_experts_of(self._weight_shards[unit][1]):
             values = dict(zip(table.of_unit(whole_unit), self.whole.initial_weights(whole_unit), strict=True))
         return [values[whole] if part is None else part.view_in(values[whole]) for whole, part in parts.items()]
 
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
-        """Build a layer that has this position's shapes, and exchanges with the group."""
-        with self._needing_experts_of(self.mates.position):
+        """Build a layer that has this rank's shapes, and exchanges with the group."""
+        with self._needing_experts_of(self.group.rank):
             layer = self.whole.build_for_computation(number, torch.float32)
         is_last = number == self.num_layers - 1
         borders = Borders(
-            takes_piece=number > 0 and (self._is_on_pieces(number - 1) or self._is_on_pieces(number)),
-            gives_piece=not is_last and (self._is_on_pieces(number) or self._is_on_pieces(number + 1)),
+            takes_shard=number > 0 and (self._is_sequence_parallel(number - 1) or self._is_sequence_parallel(number)),
+            gives_shard=not is_last and (self._is_sequence_parallel(number) or self._is_sequence_parallel(number + 1)),
             gives_own_logits=is_last and self._gives_own_logits,
         )
-        Slicer(layer, self.names[number], self._plan, self.mates, borders)
+        LayerSharder(layer, self.names[number], self._plan, self.group, borders)
         return cast_weights(layer, dtype)
 
     @contextmanager
-    def _needing_experts_of(self, position: int) -> Generator[None]:
-        """Let layers that are built in this context leave out the values of other positions' experts."""
+    def _needing_experts_of(self, rank: int) -> Generator[None]:
+        """Let layers that are built in this context leave out the values of other ranks' experts."""
 
-        def slice_of(name: str, shape: Sequence[int]) -> Slice | None:
+        def shard_of(name: str, shape: Sequence[int]) -> WeightShard | None:
             is_by_expert = self._plan.style_around(name) == BY_EXPERT
-            return self._plan.slice_of(name, shape, self.mates.degrees, position) if is_by_expert else None
+            return self._plan.shard_of(name, shape, self.group.degrees, rank) if is_by_expert else None
 
-        token = NEEDED_EXPERTS.set(slice_of)
+        token = NEEDED_EXPERTS.set(shard_of)
         try:
             yield
         finally:

@@ -1,8 +1,8 @@
-"""Turns a whole layer into the one that a position of a group computes.
+"""Turns a whole layer into the one that a rank of a group computes.
 
-With sequence parallelism (https://arxiv.org/abs/2205.05198), a position has a *piece* of a micro-batch's tokens, as
-(1, tokens, width), for norms, residuals, dropouts and routers. Tokens are gathered for each module that has matrices,
-and its last product, which is a partial sum, is scattered again.
+With sequence parallelism (https://arxiv.org/abs/2205.05198), a rank has a *sequence shard* of a micro-batch's tokens,
+as (1, tokens, width), for norms, residuals, dropouts and routers. Tokens are gathered for each module that has
+matrices, and its last product, which is a partial sum, is scattered again.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
 from elaswave.engines.pipeline.layers.spec import keep_attributes
 from elaswave.engines.pipeline.models.cutting import Activations, ModuleLayer
 from elaswave.engines.pipeline.parallel import vocabulary
-from elaswave.engines.pipeline.parallel.group import Mates, Move
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup, Move
 from elaswave.engines.pipeline.parallel.plan import (
     COLUMNS,
     EMBEDDING,
@@ -41,10 +41,10 @@ OWN_CHECKPOINT = (
 
 
 class Borders(NamedTuple):
-    """What a layer's input and output are. A piece comes in a pair, with the shape of all tokens."""
+    """What a layer's input and output are. A sequence shard comes in a pair, with the shape of all tokens."""
 
-    takes_piece: bool = False
-    gives_piece: bool = False
+    takes_shard: bool = False
+    gives_shard: bool = False
     gives_own_logits: bool = False  # where gradients are computed; the loss then needs no others
 
 
@@ -64,60 +64,62 @@ def _wrap(module: nn.Module, wrapper: Forward, *arguments: Any) -> None:
 
 
 class _Swap(nn.Module):
-    """Takes a block's place in the model around it, and calls the block with a piece instead of the model's stand-in.
+    """Takes a block's place in its shell, and calls the block with a sequence shard instead of the stand-in.
 
     Attributes:
-        pieces: the block's input until it has run, and then its output.
+        sequence_shards: the block's input until it has run, and then its output.
     """
 
-    def __init__(self, mates: Mates | None, block: nn.Module) -> None:
-        """Wrap a block; `mates` are given if it has routers, which then count the tokens of a piece."""
+    def __init__(self, group: ModelParallelGroup | None, block: nn.Module) -> None:
+        """Wrap a block; `group` is given if it has routers, which then count the tokens of a sequence shard."""
         super().__init__()
         self.block = block
-        self.pieces: list[torch.Tensor] = []
-        self._mates = mates
+        self.sequence_shards: list[torch.Tensor] = []
+        self._group = group
         keep_attributes(block, self)
 
     def forward(self, stand_in: torch.Tensor, *others: Any, **named: Any) -> Any:
-        if self._mates is not None and (mask := COUNTED_TOKENS.get()) is not None:
-            counted = self._mates.own_part(mask.flatten(), 0)
+        if self._group is not None and (mask := COUNTED_TOKENS.get()) is not None:
+            counted = self._group.own_part(mask.flatten(), 0)
             COUNTED_TOKENS.set(counted if len(counted) else None)  # `ModuleLayer` resets it
-        output = self.block(self.pieces.pop(), *others, **named)
-        self.pieces.append(_first(output))
+        output = self.block(self.sequence_shards.pop(), *others, **named)
+        self.sequence_shards.append(_first(output))
         return _moved(lambda _: stand_in, output)
 
 
-class Slicer:
-    """Cuts one copy of a layer, and makes its exchanges."""
+class LayerSharder:
+    """Shards one copy of a layer, and makes its exchanges."""
 
-    def __init__(self, layer: nn.Module, name: str, plan: ParallelPlan, mates: Mates, borders: Borders) -> None:
-        """Give `layer` this position's slices in place of its weights, which stay as they are, and wrap its modules."""
+    def __init__(
+        self, layer: nn.Module, name: str, plan: ParallelPlan, group: ModelParallelGroup, borders: Borders
+    ) -> None:
+        """Give `layer` this rank's shards in place of its weights, which stay as they are, and wrap its modules."""
         self._name = name
-        self._mates = mates
+        self._group = group
         self._borders = borders
         self._styles = {module: plan.style_of(path) for path, module in layer.named_modules(prefix=name)}
-        self._is_on_pieces = self._styles[layer] == SEQUENCE
+        self._is_sequence_parallel = self._styles[layer] == SEQUENCE
         self._is_of_transformers = isinstance(layer, ModuleLayer)
         self._shape: tuple[int, ...] | None = None  # of all tokens, while the layer runs
         split_backward.split_linears(layer)
         for module, style in self._styles.items():
             self._add_exchanges(module, style, layer)
-        self._cut_weights(layer, plan)
-        if self._is_on_pieces and isinstance(layer, ModuleLayer):
-            swap = layer.wrap_module(partial(_Swap, mates if EXPERTS in self._styles.values() else None))
+        self._shard_weights(layer, plan)
+        if self._is_sequence_parallel and isinstance(layer, ModuleLayer):
+            swap = layer.wrap_module(partial(_Swap, group if EXPERTS in self._styles.values() else None))
             _wrap(layer, self._past_shell, swap)
-        if self._is_on_pieces:
+        if self._is_sequence_parallel:
             self._gather_for_children(layer, is_mixture=False)
-        if mates.tensor > 1:
+        if group.tensor > 1:
             _wrap(layer, self._between_borders)
 
-    def _cut_weights(self, layer: nn.Module, plan: ParallelPlan) -> None:
-        """Replace parameters and buffers, among which are frozen weights, by new ones with this position's slices."""
+    def _shard_weights(self, layer: nn.Module, plan: ParallelPlan) -> None:
+        """Replace parameters and buffers, among which are frozen weights, by new ones with this rank's shards."""
         replaced: dict[torch.Tensor, Any] = {}
         for path, module in layer.named_modules(prefix=self._name):
             for key, whole in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
                 values = whole.detach()
-                if part := plan.slice_of(f"{path}.{key}", whole.shape, self._mates.degrees, self._mates.position):
+                if part := plan.shard_of(f"{path}.{key}", whole.shape, self._group.degrees, self._group.rank):
                     values = part.view_in(values).reshape(part.shape_of(whole.shape)).clone()
                 table = module._parameters if key in module._parameters else module._buffers
                 new = nn.Parameter(values, whole.requires_grad) if isinstance(whole, nn.Parameter) else values
@@ -125,7 +127,7 @@ class Slicer:
 
     def _add_exchanges(self, module: Any, style: str, layer: nn.Module) -> None:
         """Wrap a module as its style asks, while it has its whole weights."""
-        mates = self._mates
+        group = self._group
         if style in (*ROWS, SPLIT_INPUT):
             linear = next((part for part in module.modules() if isinstance(part, nn.Linear)), None)  # under any adapter
             if linear is None:
@@ -135,20 +137,20 @@ class Slicer:
         elif style == GATHERED:
             _wrap(layer if self._borders.gives_own_logits else module, self._gather_columns, len(module.weight))
         elif style == EMBEDDING:
-            held = mates.own_range(len(module.weight))
+            held = group.own_range(len(module.weight))
             module.padding_idx = held.index(module.padding_idx) if module.padding_idx in held else None
-            _wrap(module, vocabulary.look_up, mates, len(module.weight))
+            _wrap(module, vocabulary.look_up, group, len(module.weight))
         elif style == EXPERTS:
             if "num_experts" not in vars(module):
                 why = "its module of experts lacks the attribute num_experts; if it has an adapter, leave that out"
                 raise ConfigError("model", f"layer {self._name}", why)
             _wrap(module, self._through_experts, module.num_experts)
-            module.num_experts = len(part_of(module.num_experts, mates.size, mates.position))
-        elif isinstance(module, KeyedDropout) and self._is_on_pieces:
+            module.num_experts = len(part_of(module.num_experts, group.size, group.rank))
+        elif isinstance(module, KeyedDropout) and self._is_sequence_parallel:
             _wrap(module, self._through_dropout, module)
 
     def _gather_for_children(self, parent: nn.Module, *, is_mixture: bool) -> None:
-        """Give all tokens to those modules in one on pieces that need them, or that may mix tokens, as Mamba's do."""
+        """Give all tokens to the submodules that need them, or that may mix tokens, as Mamba's do."""
         for child in parent.children():
             style = self._styles[child]
             inside = {self._styles[part] for part in child.modules()}
@@ -159,27 +161,27 @@ class Slicer:
             elif inside & MATRICES or ([*child.children()] and not is_mixture):
                 _wrap(child, self._on_all_tokens, style not in COLUMNS)
 
-    # -- pieces ----------------------------------------------------------------------------------------------------
+    # -- sequence shards -------------------------------------------------------------------------------------------
 
     def _all_tokens(self) -> tuple[int, ...]:
         if self._shape is None:
             raise ConfigError("model", f"layer {self._name}", OWN_CHECKPOINT)
         return self._shape
 
-    def _piece_of(self, x: torch.Tensor) -> torch.Tensor:
-        return self._mates.own_part(x.reshape(1, -1, x.shape[-1]), 1)
+    def _shard_of(self, x: torch.Tensor) -> torch.Tensor:
+        return self._group.own_part(x.reshape(1, -1, x.shape[-1]), 1)
 
-    def _whole_of(self, piece: torch.Tensor) -> torch.Tensor:
+    def _whole_of(self, sequence_shard: torch.Tensor) -> torch.Tensor:
         shape = self._all_tokens()
-        return self._mates.all_gather(piece.flatten(0, -2), 0, prod(shape)).view(*shape, -1)
+        return self._group.all_gather(sequence_shard.flatten(0, -2), 0, prod(shape)).view(*shape, -1)
 
-    def _to_pieces(self, value: Any) -> Any:
+    def _scatter_sequence(self, value: Any) -> Any:
         self._shape = tuple(_first(value).shape[:-1])
-        value = self._with_routers(partial(self._mates.own_part, dim=1), value)
-        return _moved(lambda x: self._piece_of(x).clone(), value)  # a view would keep all tokens alive
+        value = self._with_routers(partial(self._group.own_part, dim=1), value)
+        return _moved(lambda x: self._shard_of(x).clone(), value)  # a view would keep all tokens alive
 
-    def _to_whole(self, value: Any) -> Any:
-        gather = partial(self._mates.all_gather, dim=1, length=prod(self._all_tokens()))
+    def _gather_sequence(self, value: Any) -> Any:
+        gather = partial(self._group.all_gather, dim=1, length=prod(self._all_tokens()))
         return _moved(self._whole_of, self._with_routers(gather, value))
 
     def _with_routers(self, move: Move, value: Any) -> Any:
@@ -193,65 +195,69 @@ class Slicer:
 
     def _between_borders(self, forward: Forward, x: Any) -> Any:
         """Call the layer, and convert its input and output where it computes otherwise than the border has them."""
-        takes_piece, gives_piece, _ = self._borders
-        x, self._shape = x if takes_piece else (x, None)
+        takes_shard, gives_shard, _ = self._borders
+        x, self._shape = x if takes_shard else (x, None)
         try:
-            if takes_piece != self._is_on_pieces:
-                x = self._to_whole(x) if takes_piece else self._to_pieces(x)
+            if takes_shard != self._is_sequence_parallel:
+                x = self._gather_sequence(x) if takes_shard else self._scatter_sequence(x)
             output = forward(x)
-            if gives_piece != self._is_on_pieces:
-                output = self._to_pieces(output) if gives_piece else self._to_whole(output)
-            return (output, self._shape) if gives_piece else output
+            if gives_shard != self._is_sequence_parallel:
+                output = self._scatter_sequence(output) if gives_shard else self._gather_sequence(output)
+            return (output, self._shape) if gives_shard else output
         finally:
             self._shape = None
 
     def _past_shell(self, swap: _Swap, forward: Forward, x: Any) -> Any:
-        """Show the model around a block a stand-in for all tokens, from whose shape it makes masks and positions."""
-        piece = _first(x)
-        swap.pieces.append(piece)
-        output = forward(_moved(lambda _: piece.new_zeros(()).expand(*self._all_tokens(), piece.shape[-1]), x))
-        return _moved(lambda _: swap.pieces.pop(), output)
+        """Show the model around a block a stand-in for all tokens, from whose shape it makes masks and ranks."""
+        sequence_shard = _first(x)
+        swap.sequence_shards.append(sequence_shard)
+        output = forward(
+            _moved(lambda _: sequence_shard.new_zeros(()).expand(*self._all_tokens(), sequence_shard.shape[-1]), x)
+        )
+        return _moved(lambda _: swap.sequence_shards.pop(), output)
 
-    def _on_all_tokens(self, gives_piece: bool, forward: Forward, /, *arguments: Any, **named: Any) -> Any:
-        """Call a module with all tokens in place of the piece that is its first argument."""
-        piece = (*arguments, *named.values())[0]
+    def _on_all_tokens(self, gives_shard: bool, forward: Forward, /, *arguments: Any, **named: Any) -> Any:
+        """Call a module with all tokens in place of the sequence shard that is its first argument."""
+        sequence_shard = (*arguments, *named.values())[0]
         if arguments:
-            output = forward(self._whole_of(piece), *arguments[1:], **named)
+            output = forward(self._whole_of(sequence_shard), *arguments[1:], **named)
         else:
-            output = forward(**named | {next(iter(named)): self._whole_of(piece)})
+            output = forward(**named | {next(iter(named)): self._whole_of(sequence_shard)})
 
         def as_given(x: torch.Tensor) -> torch.Tensor:
             is_whole = x.shape[:-1] == self._shape  # unless a product by rows has scattered it
-            return (self._piece_of(x) if is_whole else x).reshape(*piece.shape[:-1], x.shape[-1])
+            return (self._shard_of(x) if is_whole else x).reshape(*sequence_shard.shape[:-1], x.shape[-1])
 
-        return _moved(as_given, output) if gives_piece else output
+        return _moved(as_given, output) if gives_shard else output
 
     def _through_rows(self, linear: nn.Linear, splits_input: bool, forward: Forward, x: torch.Tensor) -> torch.Tensor:
-        """Sum the positions' products, and add the bias once."""
-        mates = self._mates
-        part = forward(mates.own_part(x, -1) if splits_input else x)
-        total = mates.reduce_scatter(part.flatten(0, -2), 0)[None] if self._is_on_pieces else mates.all_reduce(part)
+        """Sum the ranks' products, and add the bias once."""
+        group = self._group
+        part = forward(group.own_part(x, -1) if splits_input else x)
+        total = (
+            group.reduce_scatter(part.flatten(0, -2), 0)[None] if self._is_sequence_parallel else group.all_reduce(part)
+        )
         return total if linear.bias is None else total + linear.bias
 
     def _gather_columns(self, length: int, forward: Forward, x: Any) -> Any:
         if self._borders.gives_own_logits and torch.is_grad_enabled():
             return forward(x)
-        return _moved(partial(self._mates.all_gather, dim=-1, length=length), forward(x))
+        return _moved(partial(self._group.all_gather, dim=-1, length=length), forward(x))
 
     def _through_experts(self, num_experts: int, forward: Forward, *arguments: Any, **named: Any) -> torch.Tensor:
-        """Send tokens to their experts; of those that several positions have, each sends a part."""
-        mates = self._mates
+        """Send tokens to their experts; of those that several ranks have, each sends a part."""
+        group = self._group
         given = (*arguments, *named.values())
-        if self._is_on_pieces or mates.tensor == 1:
-            return mates.through_experts(forward, num_experts, *given)
-        part = mates.through_experts(forward, num_experts, *(mates.own_part(x, 0) for x in given))
-        return mates.all_gather(part, 0, len(given[0]))
+        if self._is_sequence_parallel or group.tensor == 1:
+            return group.through_experts(forward, num_experts, *given)
+        part = group.through_experts(forward, num_experts, *(group.own_part(x, 0) for x in given))
+        return group.all_gather(part, 0, len(given[0]))
 
     def _through_dropout(self, dropout: KeyedDropout, forward: Forward, x: torch.Tensor) -> torch.Tensor:
-        """Drop from a piece what one worker would drop from its tokens."""
+        """Drop from a sequence shard what one worker would drop from its tokens."""
         shape = self._all_tokens()
-        is_piece = x.shape[:-1].numel() == len(self._mates.own_range(prod(shape)))
-        if not (is_piece and dropout.training and dropout.p and dropout.streams):
+        is_shard = x.shape[:-1].numel() == len(self._group.own_range(prod(shape)))
+        if not (is_shard and dropout.training and dropout.p and dropout.streams):
             return forward(x)
-        kept = self._piece_of(forward(x.new_ones(()).expand(*shape, x.shape[-1]))) != 0
+        kept = self._shard_of(forward(x.new_ones(()).expand(*shape, x.shape[-1]))) != 0
         return x * kept.view_as(x) * (1 / (1 - dropout.p) if dropout.p < 1 else 0.0)

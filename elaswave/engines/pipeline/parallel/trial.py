@@ -1,6 +1,6 @@
-"""Compares a group's slices with the whole layers before the training, so that a wrong plan never trains.
+"""Compares a group's weight shards with the whole layers before the training, so that a wrong plan never trains.
 
-Threads play the positions, on the host, with noise in the weights. Gradients follow from the outputs; see `mates`.
+Threads play the ranks, on the host, with noise in the weights. Gradients follow from the outputs; see `group`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -18,9 +18,9 @@ from elaswave.engines.pipeline.layers.attributes import attributes_of
 from elaswave.engines.pipeline.layers.copying import copy_of
 from elaswave.engines.pipeline.layers.modules import cast, tensors_in
 from elaswave.engines.pipeline.layers.spec import EAGER, FROZEN, MODEL_ERRORS, marked
-from elaswave.engines.pipeline.parallel.group import Mates
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.plan import ParallelPlan
-from elaswave.engines.pipeline.parallel.sharding import Borders, Slicer
+from elaswave.engines.pipeline.parallel.sharding import Borders, LayerSharder
 from elaswave.errors import ConfigError
 
 TOLERANCE = 1e-3  # of each value, relative to the mean magnitude in its tensor
@@ -29,34 +29,34 @@ EXCHANGE_TIMEOUT_S = 600
 REMEDY = "correct its plan, or leave out parallelism.tensor and parallelism.expert"
 
 
-def in_lockstep[T](group: Sequence[Mates], work: Callable[[int], T]) -> list[T]:
-    """Call `work` for each position of a group, in threads that exchange in memory, and return the results."""
+def in_lockstep[T](group: Sequence[ModelParallelGroup], work: Callable[[int], T]) -> list[T]:
+    """Call `work` for each rank of a group, in threads that exchange in memory, and return the results."""
     barrier = Barrier(len(group), timeout=EXCHANGE_TIMEOUT_S)
     posted: dict[int, dict[int, torch.Tensor]] = {}
 
-    def shift(position: int, sends: Messages, receives: Messages) -> None:
-        posted[position] = dict(sends)
+    def shift(rank: int, sends: Messages, receives: Messages) -> None:
+        posted[rank] = dict(sends)
         barrier.wait()
         for peer, tensor in receives:
-            tensor.copy_(posted[peer][position].view_as(tensor))
+            tensor.copy_(posted[peer][rank].view_as(tensor))
         barrier.wait()
 
-    def run(position: int) -> T:
-        group[position].shift = partial(shift, position)
+    def run(rank: int) -> T:
+        group[rank].shift = partial(shift, rank)
         try:
-            return work(position)
+            return work(rank)
         except BaseException:
             barrier.abort()
             raise
 
     with ThreadPoolExecutor(len(group)) as threads:
-        calls = [threads.submit(run, position) for position in range(len(group))]
+        calls = [threads.submit(run, rank) for rank in range(len(group))]
     # The cause of a failure comes before its echoes.
     return [call.result() for call in sorted(calls, key=lambda x: isinstance(x.exception(), BrokenBarrierError))]
 
 
 @torch.no_grad()
-def compare_slices(
+def compare_shards(
     layers: Iterable[tuple[str, nn.Module, Borders]], plan: ParallelPlan, degrees: Degrees, inputs: Any
 ) -> None:
     """Raise ConfigError unless a group computes what these layers do, whose weights are changed.
@@ -84,7 +84,7 @@ def _kind_of(name: str, layer: nn.Module, plan: ParallelPlan) -> str:
 
 
 def _compared_output(name: str, *trial: Any) -> Any:
-    """Return a whole layer's output; raise ConfigError if its slices give another in all attempts of `_try_layer`."""
+    """Return a whole layer's output; raise ConfigError if its shards give another in all attempts of `_try_layer`."""
     problem = ""
     for _ in range(ATTEMPTS):
         output, problem = _try_layer(name, *trial)
@@ -96,16 +96,16 @@ def _compared_output(name: str, *trial: Any) -> Any:
 def _try_layer(
     name: str, layer: nn.Module, borders: Borders, plan: ParallelPlan, degrees: Degrees, x: Any
 ) -> tuple[Any, str]:
-    """Return the output of a whole layer, and what is wrong with that of its slices."""
-    for weight in (*layer.parameters(), *marked(layer, FROZEN).values()):  # small values would hide a wrong cut
+    """Return the output of a whole layer, and what is wrong with that of its weight shards."""
+    for weight in (*layer.parameters(), *marked(layer, FROZEN).values()):  # small values would hide a wrong plan
         weight.data = weight + (torch.rand_like(weight) - 0.5) * (weight.shape[-1] ** -0.5 if weight.dim() > 1 else 0.1)
     expected = layer(cast(x, torch.float32))  # before the copies, as the first call may install hooks
-    group = [Mates(degrees, position) for position in range(degrees.group_size)]
+    group = [ModelParallelGroup(degrees, rank) for rank in range(degrees.group_size)]
     copies = [copy_of(layer, lambda same: same, shares_buffers=True) for _ in group]
     try:
-        for mates, copied in zip(group, copies, strict=True):
-            Slicer(copied, name, plan, mates, borders)
-        outputs = in_lockstep(group, torch.no_grad()(lambda position: copies[position](cast(x, torch.float32))))
+        for of_rank, copied in zip(group, copies, strict=True):
+            LayerSharder(copied, name, plan, of_rank, borders)
+        outputs = in_lockstep(group, torch.no_grad()(lambda rank: copies[rank](cast(x, torch.float32))))
         pairs = [pair for output in outputs for pair in zip(tensors_in(output), tensors_in(expected), strict=True)]
     except ConfigError:
         raise

@@ -1,4 +1,4 @@
-"""An embedding and a cross entropy of which each position has a part of the vocabulary."""
+"""An embedding and a cross entropy of which each rank has a part of the vocabulary."""
 
 from collections.abc import Callable
 from functools import partial
@@ -9,52 +9,58 @@ import torch
 from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, HeadOutput, logits_in, next_token_loss
 from elaswave.engines.pipeline.models.gpt import GPT
-from elaswave.engines.pipeline.parallel.group import Mates
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 
 
-def _own_indices(mates: Mates, vocabulary: int, tokens: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the tokens' indices in this position's part, and which of them another position has; these get 0.
+def _own_indices(group: ModelParallelGroup, vocabulary: int, tokens: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the tokens' indices in this rank's part, and which of them another rank has; these get 0.
 
     A token that is not in the vocabulary stays out of range, and so raises torch's error.
     """
-    held = mates.own_range(vocabulary)
+    held = group.own_range(vocabulary)
     is_elsewhere = (tokens >= 0) & (tokens < vocabulary) & ((tokens < held.start) | (tokens >= held.stop))
     return (tokens - held.start).masked_fill(is_elsewhere, 0), is_elsewhere
 
 
-def look_up(mates: Mates, vocabulary: int, forward: Callable[..., torch.Tensor], tokens: torch.Tensor) -> torch.Tensor:
-    """Return the embeddings of all tokens; `forward` looks them up in this position's rows."""
-    indices, is_elsewhere = _own_indices(mates, vocabulary, tokens)
-    return mates.all_reduce(forward(indices).masked_fill(is_elsewhere[..., None], 0))
+def look_up(
+    group: ModelParallelGroup, vocabulary: int, forward: Callable[..., torch.Tensor], tokens: torch.Tensor
+) -> torch.Tensor:
+    """Return the embeddings of all tokens; `forward` looks them up in this rank's rows."""
+    indices, is_elsewhere = _own_indices(group, vocabulary, tokens)
+    return group.all_reduce(forward(indices).masked_fill(is_elsewhere[..., None], 0))
 
 
-def loss_by_parts(loss: LossPart, mates: Mates, vocabulary: int) -> LossPart | None:
-    """Return a model's loss for the logits of one position; None for a loss that may need all of them."""
+def loss_by_parts(loss: LossPart, group: ModelParallelGroup, vocabulary: int) -> LossPart | None:
+    """Return a model's loss for the logits of one rank; None for a loss that may need all of them."""
     parts = loss if isinstance(loss, WithAuxiliary) else WithAuxiliary(loss, {})
     if parts.main not in (next_token_loss, GPT.loss_sum) or parts.auxiliary.keys() - {"router_loss", "z_loss"}:
         return None
     auxiliary = dict(parts.auxiliary)
     if "z_loss" in auxiliary:
-        auxiliary["z_loss"] = partial(_of_normalizers, mates, auxiliary["z_loss"])
-    return WithAuxiliary(partial(_cross_entropy, mates, vocabulary), auxiliary)
+        auxiliary["z_loss"] = partial(_of_normalizers, group, auxiliary["z_loss"])
+    return WithAuxiliary(partial(_cross_entropy, group, vocabulary), auxiliary)
 
 
-def _cross_entropy(mates: Mates, vocabulary: int, output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
-    """Return the summed loss, for which the positions exchange two numbers of each token."""
+def _cross_entropy(
+    group: ModelParallelGroup, vocabulary: int, output: HeadOutput, targets: torch.Tensor
+) -> torch.Tensor:
+    """Return the summed loss, for which the ranks exchange two numbers of each token."""
     if not torch.is_grad_enabled():  # an evaluation has all logits, as it also needs the likeliest token
         return next_token_loss(output, targets)
     is_ignored = targets == IGNORED_LABEL
-    indices, is_elsewhere = _own_indices(mates, vocabulary, targets.masked_fill(is_ignored, 0))
+    indices, is_elsewhere = _own_indices(group, vocabulary, targets.masked_fill(is_ignored, 0))
     normalizers, picked = _NormalizerAndLogit.apply(logits_in(output), indices[..., None])
     sums = torch.cat([normalizers, picked.masked_fill(is_elsewhere[..., None], 0)], -1)
-    normalizers, picked = mates.all_gather(sums[None], 0, mates.tensor).unbind(-1)
+    normalizers, picked = group.all_gather(sums[None], 0, group.tensor).unbind(-1)
     return (normalizers.logsumexp(0) - picked.sum(0)).masked_fill(is_ignored, 0).sum()
 
 
-def _of_normalizers(mates: Mates, loss: LossPart, output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
-    """Compute a loss that needs only the logits' `logsumexp`, which is that of the positions' own ones."""
+def _of_normalizers(
+    group: ModelParallelGroup, loss: LossPart, output: HeadOutput, targets: torch.Tensor
+) -> torch.Tensor:
+    """Compute a loss that needs only the logits' `logsumexp`, which is that of the ranks' own ones."""
     normalizers = logits_in(output).float().logsumexp(-1, keepdim=True)
-    return loss(mates.all_gather(normalizers, -1, mates.tensor), targets)
+    return loss(group.all_gather(normalizers, -1, group.tensor), targets)
 
 
 class _NormalizerAndLogit(torch.autograd.Function):

@@ -27,6 +27,6 @@ def coming_reads(
     step = member.step + 2
     if step <= member.last_step and step not in member.config.training.iterations_to_skip:
         index = member.index
-        tasks = plan.tasks_at(plan.position_of(index), plan.first_tasks(batches.course.micro_batches(step)))
+        tasks = plan.tasks_at(plan.rank_in_group(index), plan.first_tasks(batches.sample_schedule.micro_batches(step)))
         segments = [(task.micro_batch, x) for task in tasks for x in task.segments if x.member == index]
         yield from batches.reads(step, [(micro_batch, needs_batch(x)) for micro_batch, x in segments])

@@ -17,9 +17,9 @@ from elaswave.engines.pipeline.shards.buckets import BucketKey
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.state.zero.optimizer import DeviceOptimizer
 from elaswave.state.zero.stepper import Update
-lazy from elaswave.engines.pipeline.phases.unsharded_steps import WholeSteps
+lazy from elaswave.engines.pipeline.phases.unsharded_steps import UnshardedSteps
 
-MATES = "mates"  # the group of workers that compute this worker's layers together
+MODEL_PARALLEL = "mates"  # the group of workers that compute this worker's layers together
 
 
 class HeldBucket(NamedTuple):
@@ -46,7 +46,7 @@ class Exchange:
         self._planner = planner
         self._state = state
         self._open_step = open_step
-        self._whole_steps: WholeSteps | None = None
+        self._unsharded_steps: UnshardedSteps | None = None
 
     def buckets(self) -> list[HeldBucket]:
         """Return the buckets, flat buffers of weights, that this worker holds.
@@ -64,12 +64,14 @@ class Exchange:
                 buckets.append(HeldBucket(number, bucket.units, bucket.members, group))
         return buckets
 
-    def whole_steps(self) -> WholeSteps:
+    def unsharded_steps(self) -> UnshardedSteps:
         """Return what steps whole weights in the present layout, for an optimizer that needs them."""
         shards = self._state.shards
-        if self._whole_steps is None or self._whole_steps.layout is not shards.layout:
-            self._whole_steps = WholeSteps(self._member, shards.optimizer.rule, shards.layout, self._stage.device)
-        return self._whole_steps
+        if self._unsharded_steps is None or self._unsharded_steps.layout is not shards.layout:
+            self._unsharded_steps = UnshardedSteps(
+                self._member, shards.optimizer.rule, shards.layout, self._stage.device
+            )
+        return self._unsharded_steps
 
     def groups_for_backend(self) -> list[Group]:
         """Return the groups of workers that need a process group of NCCL or gloo.
@@ -78,7 +80,7 @@ class Exchange:
         """
         groups = [bucket.group for bucket in self.buckets()]
         if self._stage.layers.mates.size > 1 and self._stage.held_layers:
-            groups.append(self._member.communicator.group(MATES))
+            groups.append(self._member.communicator.group(MODEL_PARALLEL))
         return [*groups, self._member.world()] if self._sends_updates() or self._sends_activations() else groups
 
     def _sends_updates(self) -> bool:
@@ -98,7 +100,7 @@ class Exchange:
 
     def shift_among_mates(self, sends: Messages, receives: Messages) -> None:
         """Send and receive within this worker's group; on a device, results are valid only after a `confirm`."""
-        group = self._member.communicator.group(MATES)
+        group = self._member.communicator.group(MODEL_PARALLEL)
         began = self._stage.timer.now()
         if (device := sends[0][1].device) == CPU:
             group.shift(sends, receives)
@@ -122,7 +124,7 @@ class Exchange:
             rounds = self._state.shards.snapshots.hops(self._planner.present_plan.domains)
             pairs |= {(hop.sender, hop.receiver) for hops in rounds for hop in hops}
         if self._state.shards.optimizer.rule.wholes:
-            pairs |= self.whole_steps().routes()
+            pairs |= self.unsharded_steps().routes()
         return sorted({member for pair in pairs if group.rank in pair for member in pair} - {group.rank})
 
     def choose_transport(self) -> bool:
@@ -133,9 +135,9 @@ class Exchange:
         if not self._sends_activations():
             return False
         member = self._member
-        has_mates = self._stage.layers.mates.size > 1
+        has_groups = self._stage.layers.mates.size > 1
         member.collective_backend.choose(
-            member.world(), self.groups_for_backend(), self._stage.device, has_mates=has_mates
+            member.world(), self.groups_for_backend(), self._stage.device, has_groups=has_groups
         )
         return self._device_group() is None
 

@@ -27,16 +27,16 @@ class LocalSchedule:
         self._costs = costs
         self._speeds = plan.speeds
         self._timetable = None
-        self._position = plan.position_of(member)
-        self._micro_batch_in = partial(plan.degrees.micro_batch_at, self._position)
+        self._group_rank = plan.rank_in_group(member)
+        self._micro_batch_in = partial(plan.degrees.micro_batch_at, self._group_rank)
         self.operations: tuple[Operation, ...] = ()
         if tasks:
-            first = member - self._position  # all of a group follow its timetable, or their exchanges would cross
+            first = member - self._group_rank  # all of a group follow its timetable, or their exchanges would cross
             self._timetable = plan_timetable(
                 plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, first
             )
             order = [replace(op, micro_batch=self._micro_batch_in(op.micro_batch)) for op in self._timetable.ops[first]]
-            self.operations = operations(plan.tasks_at(self._position, tasks), order)
+            self.operations = operations(plan.tasks_at(self._group_rank, tasks), order)
 
     @cached_property
     def transfers(self) -> tuple[Transfer, ...]:
@@ -46,8 +46,8 @@ class LocalSchedule:
         return tuple(
             replace(
                 transfer,
-                sender=transfer.sender + self._position,
-                receiver=transfer.receiver + self._position,
+                sender=transfer.sender + self._group_rank,
+                receiver=transfer.receiver + self._group_rank,
                 micro_batch=self._micro_batch_in(transfer.micro_batch),
             )
             for transfer in transfer_order(self._timetable, self._tasks, self._costs, self._speeds)
@@ -89,7 +89,7 @@ class OpenStep:
         if plan is not self._plan or tasks != self._tasks:
             self._plan = plan
             self._tasks = tasks
-            own_tasks = plan.tasks_at(plan.position_of(member), tasks)
+            own_tasks = plan.tasks_at(plan.rank_in_group(member), tasks)
             self.micro_batches = micro_batches(own_tasks, len(plan.worker_ids))[member]
             self.local_schedule = LocalSchedule(plan, tasks, member, parallelism, costs)
 
@@ -112,7 +112,9 @@ class OpenStep:
         """
         if self.is_computing:
             gone = {member for member, worker_id in enumerate(self._plan.worker_ids) if worker_id not in alive}
-            self.computed_passes |= passes_of(self._tasks, {member - self._plan.position_of(member) for member in gone})
+            self.computed_passes |= passes_of(
+                self._tasks, {member - self._plan.rank_in_group(member) for member in gone}
+            )
 
     def resume(self, computed_passes: Passes, *, keeps_sums: bool) -> None:
         """Prepare for another attempt at the step, which continues with the gradient sums so far if `keeps_sums`."""

@@ -40,7 +40,7 @@ from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.stepper import Update
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.phases.unsharded_steps import WholeSteps
+    from elaswave.engines.pipeline.phases.unsharded_steps import UnshardedSteps
 
 Compute = Callable[[tuple[Task, ...], MarkPart], None]  # runs this worker's passes of some micro-batches
 
@@ -264,7 +264,7 @@ class PipelineRechecks:
 
     def _own_team(self, tasks: Sequence[Task]) -> int | None:
         """Return the index of the task in which this worker computes some layers, or None."""
-        index = self._member.index - self._planner.present_plan.position_of(self._member.index)
+        index = self._member.index - self._planner.present_plan.rank_in_group(self._member.index)
         return next(
             (team for team, task in enumerate(tasks) if any(segment.member == index for segment in task.segments)), None
         )
@@ -333,10 +333,10 @@ class PipelineRechecks:
 
     # -- weights -----------------------------------------------------------------------------------------------
 
-    def with_whole_steps(self, steps: WholeSteps, optimizer: ShardedOptimizer, update: Update) -> Update:
+    def with_unsharded_steps(self, steps: UnshardedSteps, optimizer: ShardedOptimizer, update: Update) -> Update:
         """Return an update with the results of the whole weights, which are checked in drawn steps. Collective.
 
-        Raises as `WholeSteps.run` and `CorruptionChecker.enforce` do.
+        Raises as `UnshardedSteps.run` and `CorruptionChecker.enforce` do.
         """
         member = self._member
         referee = self.referee

@@ -35,7 +35,7 @@ LOSS_TRIES = 2  # with the targets counted ahead, and with the count that this h
 
 
 def _addends(config: Config, micro_batches: int) -> int:
-    """Return how many gradients a step adds for a weight; each position that shares a micro-batch adds a part."""
+    """Return how many gradients a step adds for a weight; each rank that shares a micro-batch adds a part."""
     return micro_batches * config.parallelism.degrees.ranks_per_micro_batch
 
 

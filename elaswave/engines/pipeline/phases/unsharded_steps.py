@@ -1,4 +1,4 @@
-"""Steps the weights whose optimizer needs them whole, as Muon does, although shards and slices cut through them.
+"""Steps the weights whose optimizer needs them whole, as Muon does, although shards and weight shards cut through them.
 
 Before a step is decided, the owners of such a weight send its gradient, values and state to one member, its *stepper*.
 That steps this copy with the user's optimizer, and returns the results. They become rows of the `Update`, which owners
@@ -37,7 +37,7 @@ from elaswave.state.numerics.digests import digest_of_all
 from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer
 from elaswave.state.zero.schema import MASTER, UpdateRule, Whole
-from elaswave.state.zero.stepper import Stepper, Tensors, Update, as_float, step_whole
+from elaswave.state.zero.stepper import Stepper, Tensors, Update, as_float, step_unsharded
 
 Rows = Sequence[torch.Tensor]  # flat, for the same elements
 
@@ -116,8 +116,8 @@ def _pieces_of(whole: Whole, shard_ranges: Sequence[tuple[int, int, int, int]]) 
             yield Piece(owner, span, slice(first - start, last - start), slice(local + first - low, local + last - low))
 
 
-class WholeSteps:
-    """This member's part in the whole steps of one layout."""
+class UnshardedSteps:
+    """This member's part in the unsharded steps of one layout."""
 
     def __init__(self, member: Member, rule: UpdateRule, layout: Layout, device: torch.device) -> None:
         self.layout = layout
@@ -200,7 +200,7 @@ class WholeSteps:
 
 
 class UpdateBuilder:
-    """Fills the rows of a shard's `update` with the results of whole steps, which it computes on `device`.
+    """Fills the rows of a shard's `update` with the results of unsharded steps, which it computes on `device`.
 
     Attributes:
         digests: in a check, those of the weights that were stepped here, by two lines: the name and the place.
@@ -279,7 +279,9 @@ class UpdateBuilder:
         tensors = {name: tensor.to(kinds[name]) for name, tensor in zip(kinds, state, strict=True)}
         options = rule.options(self.update.version)
         try:
-            step_whole(rule, whole, tensors, gradient.mul_(self.update.scale), options, self._scalars_of(whole) or {})
+            step_unsharded(
+                rule, whole, tensors, gradient.mul_(self.update.scale), options, self._scalars_of(whole) or {}
+            )
         except Exception as error:
             if is_lack_of_memory(error):  # no fault of the optimizer
                 raise

@@ -86,7 +86,7 @@ def needs_of(config: Config, profile: Profile, sizes: DeviceSizes, plan: Plan) -
         stepping = shard * rows * FLOAT_BYTES * bool(sizes.state_bytes)
         gathering = shared[member] * sizes.gathers_there + shard * (sizes.weight_bytes < FLOAT_BYTES)
         update = max(stepping, gathering * sizes.weight_bytes)
-        needs.append(Need(resident, passes.get(member - plan.position_of(member), 0), update))
+        needs.append(Need(resident, passes.get(member - plan.rank_in_group(member), 0), update))
     return needs
 
 
@@ -175,7 +175,7 @@ def _layer_bytes(profile: Profile, sizes: DeviceSizes) -> tuple[int, ...]:
     """Return a measure of each layer to which a stage's need is roughly proportional."""
     layer_bytes = [layer.buffers + layer.saved for layer in sizes.layers]
     for unit, users in enumerate(profile.users):
-        is_at_first_position = not profile.slices or profile.slices[unit][1] == 0
+        is_at_first_position = not profile.weight_shards or profile.weight_shards[unit][1] == 0
         for layer in users if is_at_first_position else ():
             layer_bytes[layer] += profile.unit_elements[unit] * (sizes.weight_bytes + sizes.sum_bytes)
     return tuple(layer_bytes)

@@ -15,8 +15,8 @@ compute it. `fluid_cuts([1] * 7, [1, 1], 4)` gives each stage three and a half l
 
 `fastest_cut_kind` simulates a step with each `CutKind`, and takes the fastest that fits the `MemoryLimit`.
 
-Read next: `scheduler` combines cuts with `microbatch_resharding` into a plan. `engines.pipeline.recovery.restore` then fetches
-the weights of a worker's new layers, and `engines.pipeline.shards.migration` their optimizer state.
+Read next: `scheduler` combines cuts with `microbatch_resharding` into a plan. `engines.pipeline.recovery.restore` then
+fetches the weights of a worker's new layers, and `engines.pipeline.shards.migration` their optimizer state.
 """
 
 import math

@@ -169,7 +169,7 @@ class OriginChooser:
             if not load_buffers(layers, self._member.world(), folder):
                 align_buffers(layers, self._member.world(), reports.buffer_reports)
         else:
-            loader.begin(self._optimizer.model.batches.course)
+            loader.begin(self._optimizer.model.batches.sample_schedule)
             choose_denormals(self._member, Denormals.AUTO)
             align_buffers(layers, self._member.world(), reports.buffer_reports)
             align_weights(layers.whole, self._stage.loss.own_parameters(), self._member.world(), reports.buffer_reports)

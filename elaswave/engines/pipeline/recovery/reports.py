@@ -22,7 +22,7 @@ from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.member import Member
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.pipeline.data.sample_schedule import plan_course
+from elaswave.engines.pipeline.data.sample_schedule import schedule_samples
 from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.pipeline.execution.executor import passes_from_json, passes_to_json
 from elaswave.engines.pipeline.execution.stage import Stage
@@ -40,7 +40,7 @@ from elaswave.errors import ConfigError, CorruptState
 from elaswave.run.events import Recorder
 from elaswave.run.telling import tell_error
 from elaswave.state import states
-from elaswave.state.checkpoint.manifests import Place
+from elaswave.state.checkpoint.manifests import DataPosition
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import Digests, combine, first_difference
 from elaswave.state.numerics.scales import Scales
@@ -197,7 +197,7 @@ class Reporter:
         rows: list[dict[str, Any]] = gather_json(self._member.world(), self._own_report(layout_number, damaged))
         self._optimizer.model.open_tasks(max(row["tasks"] for row in rows))
         self._member.set_begun(self._member.has_committed_step or any(row["began"] for row in rows))
-        self._share_place([row["place"] for row in rows])
+        self._share_position([row["place"] for row in rows])
         self._share_schedules([row.get("scheduled", 0) for row in rows])
         self._governor.set_supported_clocks([row["clocks"] for row in rows])
         self._rechecks.rulings_reports = [row["checks"] for row in rows]
@@ -220,26 +220,27 @@ class Reporter:
             num_intact=sum(row["is_intact"] for row in rows),
         )
 
-    def _share_place(self, places: Sequence[Sequence[Any]]) -> None:
-        """Give newcomers the place that the job has begun from, and a new job the seed of its lowest rank's script.
+    def _share_position(self, positions: Sequence[Sequence[Any]]) -> None:
+        """Give newcomers the job's first data position, and a new job the seed of its lowest rank's script.
 
-        `places` has for each member the step and the seed of its course's origin, and the seed of its script.
+        `positions` has for each member the step and the seed of its sample schedule's origin, and the seed of its
+        script.
         """
         model = self._optimizer.model
-        course = model.batches.course
-        origins = [(step, seed) for step, seed, _ in places]
+        sample_schedule = model.batches.sample_schedule
+        origins = [(step, seed) for step, seed, _ in positions]
         step, seed = max(origins, key=lambda origin: (origin[0], origin[1] is not None))
-        origin = course.origin
+        origin = sample_schedule.origin
         if not step:
             is_new = seed is None and not self._member.has_committed_step
-            origin = replace(origin, seed=places[0][2] if is_new else seed)
+            origin = replace(origin, seed=positions[0][2] if is_new else seed)
         elif len(set(origins)) > 1:
             world = self._member.world()
             holder = origins.index((step, seed))
             values = gather_json(world, asdict(origin) if world.rank == holder else None)[holder]
-            origin = TypeAdapter(Place).validate_python(values)
-        if (origin.step, origin.seed) != (course.origin.step, course.origin.seed):
-            model.follow(plan_course(course.config, course.tasks, origin))
+            origin = TypeAdapter(DataPosition).validate_python(values)
+        if (origin.step, origin.seed) != (sample_schedule.origin.step, sample_schedule.origin.seed):
+            model.follow(schedule_samples(sample_schedule.config, sample_schedule.tasks, origin))
 
     def _share_schedules(self, steps: Sequence[int]) -> None:
         """Give newcomers the schedulers' states, unless they soon get there by themselves.
@@ -259,12 +260,19 @@ class Reporter:
         """Return the values on which all members must agree, by the name that an error message gives them."""
         plan = self._planner.present_plan
         stage = self._stage
-        course = self._optimizer.model.batches.course
-        step = min(max(self._member.step, course.origin.step) + 1, course.awaited_step - 1)
-        samples = [course.ids(step, micro_batch) for micro_batch in (0, max(0, course.micro_batches(step) - 1))]
-        streams = Streams(course.seed)
+        sample_schedule = self._optimizer.model.batches.sample_schedule
+        step = min(max(self._member.step, sample_schedule.origin.step) + 1, sample_schedule.awaited_step - 1)
+        samples = [
+            sample_schedule.ids(step, micro_batch)
+            for micro_batch in (0, max(0, sample_schedule.micro_batches(step) - 1))
+        ]
+        streams = Streams(sample_schedule.seed)
         streams.select(step, samples[0][:1])
-        of_step = f"step {step}" if course.origin.seed is None else f"step {step} with the seed {course.seed}"
+        of_step = (
+            f"step {step}"
+            if sample_schedule.origin.seed is None
+            else f"step {step} with the seed {sample_schedule.seed}"
+        )
         generator_keys = stage.layers.generator_keys
         denormals = self._member.config.training.denormals  # a newcomer does not know what the run does with them
         return {
@@ -291,7 +299,7 @@ class Reporter:
         It tells which shards the worker has, except the `damaged` ones, what it has computed of the interrupted step,
         and the values that must be equal on all members.
         """
-        origin = self._optimizer.model.batches.course.origin
+        origin = self._optimizer.model.batches.sample_schedule.origin
         offers = [offer for shards in self._state.kept_shards() for offer in shards.offers() if offer not in damaged]
         script_modules = self._stage.layers.script_modules
         scheduled = max((schedule.known_step(self._member.step) for schedule in self._optimizer.schedules), default=0)
@@ -321,7 +329,7 @@ class Reporter:
             "scales": self._open_step.scales.to_scalars(),
             "began": self._member.has_committed_step,
             "place": (origin.step, origin.seed, self._optimizer.model.script_seed),
-            "tasks": self._optimizer.model.batches.course.num_open_tasks,
+            "tasks": self._optimizer.model.batches.sample_schedule.num_open_tasks,
             "is_intact": self._state.has_layout
             and self._state.shards.is_complete(self._member.step)
             and not self._stage.gradients.summed_layers,

@@ -115,7 +115,10 @@ class Restorer:
         )
         scales = adopt_scales(self._member, origin.scalars)
         remaining_work = find_remaining_work(
-            replace(self._plan, tasks=self._plan.first_tasks(self._batches.course.micro_batches(origin.version + 1))),
+            replace(
+                self._plan,
+                tasks=self._plan.first_tasks(self._batches.sample_schedule.micro_batches(origin.version + 1)),
+            ),
             index,
             reports.computed_work,
             origin.version,

@@ -19,8 +19,8 @@ from elaswave.core.denormals import choose_denormals
 from elaswave.core.member import Member
 from elaswave.core.same_training import changed_settings, optimizer_settings, why_other_training
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.pipeline.data.position import describe_sources, resumed_course
-from elaswave.engines.pipeline.data.sample_schedule import Course, plan_course
+from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
+from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.registered import RegisteredOptimizer
 from elaswave.engines.pipeline.shards.gradients import first_scales
@@ -30,7 +30,7 @@ from elaswave.errors import ConfigError
 from elaswave.run.event_fields import Placed
 from elaswave.run.events import Severity
 from elaswave.run.telling import tell, tell_warning
-from elaswave.state import weight_shards as slices
+from elaswave.state import weight_shards
 from elaswave.state.checkpoint import folders, migrate
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import SEED_SETTING, Manifest, changes_in, check_manifest, read_manifest
@@ -225,7 +225,7 @@ class ShardSaver:
                 model=model.description,
                 attention=model.stage.attention,
                 schedules=tuple(schedule.state_for(step) for schedule in self._optimizer().schedules),
-                place=model.batches.course.place_after(step),
+                place=model.batches.sample_schedule.position_after(step),
             ),
             buffers=layers.script_modules.buffers(copies=True),
             files=self._member.body.files() if index == 0 else {},
@@ -277,11 +277,11 @@ class ShardLoader:
                 return export.newest(wanted, damage) or folders.resolve(wanted, self._member.run_folder, damage)
 
             return find_undamaged(self._member.world(), newest)
-        shapes = slices.whole_shapes(self._stage.layers.parameter_table.shapes())
+        shapes = weight_shards.whole_shapes(self._stage.layers.parameter_table.shapes())
 
         def why_other(manifest: Manifest) -> str:
             same_model = manifest.whole_shapes == shapes
-            seeds = manifest.place.seed, self._optimizer.model.batches.course.origin.seed
+            seeds = manifest.place.seed, self._optimizer.model.batches.sample_schedule.origin.seed
             # Some scripts choose a new seed at each start, so an unfinished training goes on with its own.
             if None not in seeds and seeds[0] != seeds[1] and manifest.step >= manifest.setting("training", "steps"):
                 return f"{SEED_SETTING} = {seeds[0]}, this run has {seeds[1]}"
@@ -291,20 +291,22 @@ class ShardLoader:
         find = partial(folders.find_resumable, member.config, member.run_folder, why_other, member.training_index)
         return agree_on_origin(self._member, find_undamaged(self._member.world(), find))
 
-    def begin(self, course: Course, checkpoint: Path | None = None, run: str = "", news: Sequence[str] = ()) -> None:
-        """Let the job follow a course, and record its place; `run` has written the checkpoint that it comes from."""
-        course.config.check_ramp(course.origin.samples)
-        self._optimizer.model.follow(course)
+    def begin(
+        self, sample_schedule: SampleSchedule, checkpoint: Path | None = None, run: str = "", news: Sequence[str] = ()
+    ) -> None:
+        """Let the job follow a sample schedule, and record its origin; `run` has written the checkpoint."""
+        sample_schedule.config.check_ramp(sample_schedule.origin.samples)
+        self._optimizer.model.follow(sample_schedule)
         if self._member.index != 0:
             return
         emit = partial(tell, self._member.recorder) if news else self._member.recorder.emit
         emit(
             Placed,
-            step=course.origin.step,
-            sources=course.sources(),
+            step=sample_schedule.origin.step,
+            sources=sample_schedule.sources(),
             checkpoint=str(checkpoint.absolute()) if checkpoint else "",
             run=run,
-            message=f"resumed after step {course.origin.step}: {'; '.join(news)}" if news else "",
+            message=f"resumed after step {sample_schedule.origin.step}: {'; '.join(news)}" if news else "",
             severity=Severity.INFO if news else None,
         )
 
@@ -324,15 +326,17 @@ class ShardLoader:
         model = self._optimizer.model
         model.open_tasks(0)  # a restart may go on behind a switch whose data has come later
         has_corpus = manifest.has_corpus(self._member.data_identity, self._member.config)
-        course = resumed_course(model.batches.course, manifest.place, folder, changed, has_data=has_corpus)
+        sample_schedule = resumed_schedule(
+            model.batches.sample_schedule, manifest.place, folder, changed, has_data=has_corpus
+        )
         news = changes_in(settings_in(manifest.config), self._member.config.model_dump(mode="json"), ["parallelism"])
         if not manifest.has_data(self._member.data_identity, self._member.config):
             changed = (*changed, f"data.corpus = {self._member.data_identity!r}, was {manifest.corpus!r}")
-            news.append(describe_sources(course))
+            news.append(describe_sources(sample_schedule))
         if "script" in self._member.checkpoints.code:  # which may have made its optimizer otherwise
             options = changed_settings(self._member, manifest, optimizer_settings(self._member))
             changed += tuple(text for text in options if text.startswith("optimizer."))
-        self.begin(course, folder, manifest.run, news)
+        self.begin(sample_schedule, folder, manifest.run, news)
         if self._member.index == 0:
             for text in changed:
                 message = f"resumed with another setting, results will differ: {text}"
@@ -343,7 +347,7 @@ class ShardLoader:
         spans = self._stage.layers.parameter_table.named_spans()
         table = read_once(self._member.world(), partial(read_table, folder))
         shapes = self._stage.layers.parameter_table.shapes()
-        if manifest.shapes.keys() != shapes.keys() and manifest.whole_shapes == slices.whole_shapes(shapes):
+        if manifest.shapes.keys() != shapes.keys() and manifest.whole_shapes == weight_shards.whole_shapes(shapes):
             self._load_cut_otherwise(shards, manifest, partial(read_into, folder, table=table))
             return manifest.step, None  # a digest depends on the order of the elements
         read_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)), table)
@@ -374,12 +378,14 @@ class ShardLoader:
         shapes = self._stage.layers.parameter_table.shapes()
         read = partial(export.read_universal_into, folder)
         ranges = shards.layout.ranges(shards.index)
-        read_shard(read, slices.whole_shapes(shapes), shapes, ranges, shards.optimizer.staging().tensors)
+        read_shard(read, weight_shards.whole_shapes(shapes), shapes, ranges, shards.optimizer.staging().tensors)
         step = int(export.model_states(folder)["global_steps"])
-        course = self._optimizer.model.batches.course
-        phase = course.phase_of(step)  # such a checkpoint has only the sum of all sources
-        samples = max(phase.place.samples, int(export.model_states(folder)["global_samples"]))
-        self.begin(plan_course(course.config, course.tasks, phase.place_at(step, samples)), folder)
+        sample_schedule = self._optimizer.model.batches.sample_schedule
+        phase = sample_schedule.phase_of(step)  # such a checkpoint has only the sum of all sources
+        samples = max(phase.position.samples, int(export.model_states(folder)["global_samples"]))
+        self.begin(
+            schedule_samples(sample_schedule.config, sample_schedule.tasks, phase.position_at(step, samples)), folder
+        )
         step_scalars = {
             f"{group}.{name}": step
             for group in range(len(self._optimizer.rule.groups.spans))

@@ -172,9 +172,9 @@ class Recovery(SnapshotComponent):
         engine = self._engine
         workers = self._loop.workers.group
         device = engine.registered.units[0][1].device
-        has_mates = engine.grid.mp_size > 1
-        if device.type != "cpu" and (has_mates or workers.is_large) and not engine.has_incomplete_group:
-            self._member.collective_backend.choose(workers, engine.backend_groups(), device, has_mates=has_mates)
+        has_groups = engine.grid.mp_size > 1
+        if device.type != "cpu" and (has_groups or workers.is_large) and not engine.has_incomplete_group:
+            self._member.collective_backend.choose(workers, engine.backend_groups(), device, has_groups=has_groups)
 
     def _drop_interrupted_work(self) -> None:
         """Drop the rechecks, gradient sums and asynchronous snapshot copy that a failure has interrupted.

@@ -30,7 +30,7 @@ ALIGNMENT = 16  # in bytes; no chunk ends within a word of the digest
 NUM_STAGING_BUFFERS = 2  # one is filled while the other is emptied
 
 
-class Slice(NamedTuple):
+class WeightShard(NamedTuple):
     """A range of words in one local shard. `position` is the index of its first word in the full state."""
 
     tensor_index: int
@@ -46,12 +46,12 @@ def chunk_bytes_for(largest_bytes: int) -> int:
 
 
 @lru_cache(maxsize=2)
-def chunks_of(ranges: Ranges, size: int) -> list[list[Slice]]:
+def chunks_of(ranges: Ranges, size: int) -> list[list[WeightShard]]:
     """Split a flat shard into chunks of `size` words, and return for each chunk its slices of the tensors.
 
     `ranges` has the position of each tensor's local shard in the full state.
     """
-    chunks = list[list[Slice]]()
+    chunks = list[list[WeightShard]]()
     words_left = 0
     for tensor_index, (first, stop) in enumerate(ranges):
         position = first
@@ -60,7 +60,7 @@ def chunks_of(ranges: Ranges, size: int) -> list[list[Slice]]:
                 chunks.append([])
                 words_left = size
             length = min(words_left, stop - position)
-            chunks[-1].append(Slice(tensor_index, position - first, position - first + length, position))
+            chunks[-1].append(WeightShard(tensor_index, position - first, position - first + length, position))
             position += length
             words_left -= length
     return chunks
@@ -150,7 +150,7 @@ class AsyncCopy:
                         self._exchange_with_peers(staging_buffer, span)
                     )
 
-    def _stage_chunk(self, staging_buffer: torch.Tensor, slices: Sequence[Slice]) -> None:
+    def _stage_chunk(self, staging_buffer: torch.Tensor, slices: Sequence[WeightShard]) -> None:
         """Copy a chunk's `slices` of the local shards into a staging buffer, which other streams then read."""
         local_shards = self._local_shards
         word_bytes = self._word_dtype.itemsize
@@ -167,7 +167,7 @@ class AsyncCopy:
                 out=staging_buffer,
             )
 
-    def _copy_to_host(self, staging_buffer: torch.Tensor, slices: Sequence[Slice], target: torch.Tensor) -> None:
+    def _copy_to_host(self, staging_buffer: torch.Tensor, slices: Sequence[WeightShard], target: torch.Tensor) -> None:
         """Queue the copy of a staging buffer to `target` on the host, and its digest if the copy is verified."""
         if not slices:
             return

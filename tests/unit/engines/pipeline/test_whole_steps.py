@@ -17,9 +17,9 @@ from torch.utils.data import TensorDataset
 import elaswave as ew
 from elaswave.config import Optimizer
 from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
-from elaswave.engines.pipeline.phases import unsharded_steps as whole_steps
+from elaswave.engines.pipeline.phases import unsharded_steps as unsharded_steps
 from elaswave.errors import ConfigError
-from elaswave.state.weight_shards import Slice
+from elaswave.state.weight_shards import WeightShard
 from elaswave.state.zero import wholes
 from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.schema import FRESH, Whole, group_marks, match_scalars
@@ -221,17 +221,17 @@ def test_the_muon_of_a_config_needs_a_matrix():
 def test_slices_in_several_shards_are_joined_and_divided(shape, dim, blocks, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(wholes, "BATCH_ELEMENTS", 250)
     weight = torch.arange(600.0).view(shape)
-    parts = [Slice(dim, blocks, 2, position, shape[dim]) for position in range(2)]
+    parts = [WeightShard(dim, blocks, 2, position, shape[dim]) for position in range(2)]
     flat = torch.cat([part.view_in(weight).flatten() for part in parts])
     layout = cut([300, 300], 4, chunk=16, buckets=[((0,), (0, 2)), ((1,), (1, 3))])
     shards = [torch.cat([flat[start:stop] for start, stop in ranges]) for ranges in layout.shards]
     whole = Whole("w", shape, (((0, 300), parts[0]), ((300, 600), parts[1])), 0, {})
     batches = [*wholes._in_batches(optimizer_maker(Optimizer(name="muon"))([torch.zeros(1)]), whole)]
     joined = {}
-    for batch, _, pieces in whole_steps.assign(batches, layout)[0]:
+    for batch, _, pieces in unsharded_steps.assign(batches, layout)[0]:
         owned = [[shards[piece.owner][piece.in_shard]] for piece in pieces]
-        (joined[batch.spans],) = whole_steps._joined(batch, owned, flat.device)
-        divided = whole_steps._divided(batch, pieces, {"master": joined[batch.spans]})
+        (joined[batch.spans],) = unsharded_steps._joined(batch, owned, flat.device)
+        divided = unsharded_steps._divided(batch, pieces, {"master": joined[batch.spans]})
         torch.testing.assert_close(divided, owned, rtol=0, atol=0)
     assert torch.equal(torch.cat([joined[batch.spans] for batch in batches]), weight)
 
@@ -243,10 +243,10 @@ def test_the_work_on_a_stage_of_llama_7b_is_even_and_most_elements_stay(replicas
     weights = [Whole("", shape, (((bounds[n], bounds[n + 1]), None),), 0, {}) for n, shape in enumerate(shapes)]
     work = Counter[int]()
     moved = 0
-    for assignments in whole_steps.assign(weights, cut([bounds[7]] * 8, replicas)):
+    for assignments in unsharded_steps.assign(weights, cut([bounds[7]] * 8, replicas)):
         for whole, stepper, pieces in assignments:
-            work[stepper] += whole_steps.cost_of(whole.shape)
+            work[stepper] += unsharded_steps.cost_of(whole.shape)
             moved += sum(piece.size for piece in pieces if piece.owner != stepper)
-    assert work.total() == pytest.approx(sum(map(whole_steps.cost_of, shapes)))
+    assert work.total() == pytest.approx(sum(map(unsharded_steps.cost_of, shapes)))
     assert max(work.values()) < 1.07 * work.total() / replicas
     assert moved <= most_moved * bounds[-1]

@@ -7,7 +7,7 @@ import torch
 
 from elaswave.base.tensor_blocks import SCALES_PREFIX
 from elaswave.state.checkpoint.recutting import read_shard, scalars_for
-from elaswave.state.weight_shards import Slice
+from elaswave.state.weight_shards import WeightShard
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.skipping import lagging_in, lagging_scalars
 
@@ -21,7 +21,7 @@ def cut(degree: int) -> dict[str, torch.Tensor]:
         return WHOLE
     tensors = {"norm": WHOLE["norm"]}
     for position, (name, (dim, blocks)) in product(range(degree), CUTS.items()):
-        part = Slice(dim, blocks, degree, position, WHOLE[name].shape[dim])
+        part = WeightShard(dim, blocks, degree, position, WHOLE[name].shape[dim])
         tensors[part.named(name)] = part.view_in(WHOLE[name]).reshape(part.shape_of(WHOLE[name].shape))
     return tensors
 

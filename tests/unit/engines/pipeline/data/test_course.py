@@ -13,10 +13,10 @@ from support.orders import sample_ids
 
 from elaswave.config import Config, from_mapping
 from elaswave.config.ramp import ramp_of
-from elaswave.engines.pipeline.data.position import describe_sources, resumed_course
-from elaswave.engines.pipeline.data.sample_schedule import Course, Part, plan_course
+from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
+from elaswave.engines.pipeline.data.sample_schedule import Part, SampleSchedule, schedule_samples
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint.manifests import Place, SourcePlace
+from elaswave.state.checkpoint.manifests import DataPosition, SourcePosition
 
 SIZES = {"web": 50, "code": 7, "math": 20, "books": 33}
 Weights = dict[str, float | None]
@@ -26,8 +26,8 @@ def config_of(batch: int = 4, **training) -> Config:
     return from_mapping({"training": {"train_batch_size": batch, "micro_batch_size": 2, **training}})
 
 
-def course_of(config: Config, blends: dict[int, Weights]) -> Course:
-    """Return the course of a new training with these blends, by their first steps."""
+def course_of(config: Config, blends: dict[int, Weights]) -> SampleSchedule:
+    """Return the sample schedule of a new training with these blends, by their first steps."""
     starts = count(0, 100)
     tasks = {
         step: [
@@ -35,17 +35,21 @@ def course_of(config: Config, blends: dict[int, Weights]) -> Course:
         ]
         for step, blend in blends.items()
     }
-    return plan_course(config, tasks, Place())
+    return schedule_samples(config, tasks, DataPosition())
 
 
-def resumed(course: Course, place: Place, *changed: str, has_data: bool = False) -> Course:
-    return resumed_course(course, place, Path("saved"), changed, has_data=has_data)
+def resumed(
+    sample_schedule: SampleSchedule, place: DataPosition, *changed: str, has_data: bool = False
+) -> SampleSchedule:
+    return resumed_schedule(sample_schedule, place, Path("saved"), changed, has_data=has_data)
 
 
-def read(course: Course, steps: range) -> list[tuple[str, int, int, int]]:
+def read(sample_schedule: SampleSchedule, steps: range) -> list[tuple[str, int, int, int]]:
     """Return for each sample of these steps its source and index there, its id, and the key of its random draws."""
-    parts = {part.start: part.name for task in course.tasks.values() for part in task}
-    batches = [course.ids(step, number) for step in steps for number in range(course.micro_batches(step))]
+    parts = {part.start: part.name for task in sample_schedule.tasks.values() for part in task}
+    batches = [
+        sample_schedule.ids(step, number) for step in steps for number in range(sample_schedule.micro_batches(step))
+    ]
     return [
         (parts[index // 100 * 100], index % 100, ids[position], ids.key(position))
         for ids in batches
@@ -59,11 +63,11 @@ BLENDS = ALONE | st.dictionaries(st.sampled_from([*SIZES]), st.sampled_from([0.1
 
 def in_runs(runs: list[tuple[int, int, Weights]]) -> list[tuple[str, int, int, int]]:
     """Return what runs of some steps, a batch size and a blend read, if each resumes the one before."""
-    samples, place = [], Place()
+    samples, place = [], DataPosition()
     for steps, batch, blend in runs:
-        course = resumed(course_of(config_of(batch), {1: blend}), place)
-        samples += read(course, range(place.step + 1, place.step + steps + 1))
-        place = course.place_after(place.step + steps)
+        sample_schedule = resumed(course_of(config_of(batch), {1: blend}), place)
+        samples += read(sample_schedule, range(place.step + 1, place.step + steps + 1))
+        place = sample_schedule.position_after(place.step + steps)
     assert place.samples == sum(source.count for source in place.sources) == len(samples)
     return samples
 
@@ -84,7 +88,7 @@ def test_planned_blends_are_resumes_with_these_blends_and_a_resume_of_the_plan_c
     planned = course_of(config_of(6), {1 + 3 * number: blend for number, blend in enumerate(blends)})
     assert read(planned, range(1, 1 + 3 * len(blends))) == in_runs([(3, 6, blend) for blend in blends])
     later = range(step + 1, 20)
-    assert read(resumed(planned, planned.place_after(step)), later) == read(planned, later)
+    assert read(resumed(planned, planned.position_after(step)), later) == read(planned, later)
 
 
 def test_a_ramp_is_resumes_with_its_sizes():
@@ -112,11 +116,11 @@ def test_one_source_has_the_order_of_stored_runs():
 
 
 def test_a_late_step_and_its_resume_take_as_many_calls_as_an_early_one():
-    course = course_of(config_of(8, rampup_batch_size=[2, 2, 18]), {1: {"web": 1}, 50: {"web": 1, "code": 1}})
+    sample_schedule = course_of(config_of(8, rampup_batch_size=[2, 2, 18]), {1: {"web": 1}, 50: {"web": 1, "code": 1}})
 
     def calls(step: int) -> int:
         with cProfile.Profile() as profile:
-            resumed(course, course.place_after(step)).spans(step + 1, range(4))
+            resumed(sample_schedule, sample_schedule.position_after(step)).spans(step + 1, range(4))
         return pstats.Stats(profile).total_calls
 
     assert calls(100) >= calls(10**12)
@@ -132,40 +136,40 @@ def test_tokens_decide_the_last_step_and_a_switch_whatever_the_batches_were():
         for batch in (4, 2)
     )
     assert (first.config.training.steps, first.last_step, first.first_steps) == (10, 10, (1, 6))
-    second = resumed(second, first.place_after(3))
+    second = resumed(second, first.position_after(3))
     assert (second.last_step, second.first_steps, second.tokens_after(17)) == (17, (4, 8), 400)
 
 
 def test_a_resume_tells_where_each_source_is():
-    place = course_of(config_of(), {1: {"web": 3, "code": 1}}).place_after(2)
-    course = resumed(course_of(config_of(), {1: {"math": 1, "web": 1}}), place)
-    assert describe_sources(course) == "web goes on after 6 samples; code rests after 2 samples; math begins"
+    place = course_of(config_of(), {1: {"web": 3, "code": 1}}).position_after(2)
+    sample_schedule = resumed(course_of(config_of(), {1: {"math": 1, "web": 1}}), place)
+    assert describe_sources(sample_schedule) == "web goes on after 6 samples; code rests after 2 samples; math begins"
 
 
 def test_another_seed_is_refused_for_a_source_that_is_partly_read_and_comes_at_any_time():
-    place = course_of(config_of(14), {1: {"web": 1, "code": 1}}).place_after(1)
+    place = course_of(config_of(14), {1: {"web": 1, "code": 1}}).position_after(1)
     resumed(course_of(config_of(seed=8), {1: {"code": 1, "math": 1}}), place)
     with pytest.raises(ConfigError, match="would shuffle web anew"):
         resumed(course_of(config_of(seed=8), {1: {"math": None}, 9: {"web": None}}), place)
 
 
 def test_a_source_is_known_by_its_contents_and_refused_if_only_its_name_is_the_same(monkeypatch):
-    course = course_of(config_of(), {1: {"web": None}})
-    moved = Place(step=2, samples=8, sources=(SourcePlace(name="old/web", identity="web", seed=7, count=8),))
-    assert read(resumed(course, moved), range(3, 5)) == read(course, range(3, 5))
-    edited = replace(moved, sources=(SourcePlace(name="web", identity="other", seed=7, count=8),))
+    sample_schedule = course_of(config_of(), {1: {"web": None}})
+    moved = DataPosition(step=2, samples=8, sources=(SourcePosition(name="old/web", identity="web", seed=7, count=8),))
+    assert read(resumed(sample_schedule, moved), range(3, 5)) == read(sample_schedule, range(3, 5))
+    edited = replace(moved, sources=(SourcePosition(name="web", identity="other", seed=7, count=8),))
     with pytest.raises(ConfigError, match=r"8 samples of web .*files have changed"):
-        resumed(course, edited, "data.blend = [], was [...]")
+        resumed(sample_schedule, edited, "data.blend = [], was [...]")
     monkeypatch.setenv("ELASWAVE_MAY_DIFFER", "contents")
-    assert read(resumed(course, edited), range(3, 5)) == read(course, range(3, 5))
+    assert read(resumed(sample_schedule, edited), range(3, 5)) == read(sample_schedule, range(3, 5))
 
 
 def test_migrated_sources_are_found_by_position_in_the_same_data_or_else_by_name():
     def counts(blend: Weights, names: list[str], *changed: str) -> dict[str, int]:
-        sources = tuple(SourcePlace(name=name, seed=7, slot=n, count=5 + n) for n, name in enumerate(names))
-        place = Place(step=1, samples=11, sources=sources)
-        course = resumed(course_of(config_of(), {1: blend}), place, *changed, has_data=not changed)
-        return {source.identity: source.count for source in course.place_after(1).sources}
+        sources = tuple(SourcePosition(name=name, seed=7, slot=n, count=5 + n) for n, name in enumerate(names))
+        place = DataPosition(step=1, samples=11, sources=sources)
+        sample_schedule = resumed(course_of(config_of(), {1: blend}), place, *changed, has_data=not changed)
+        return {source.identity: source.count for source in sample_schedule.position_after(1).sources}
 
     assert counts({"web": 1, "code": 1}, ["moved/web", "moved/code"]) == {"web": 5, "code": 6}
     assert counts({"code": 1, "math": 1}, ["web", "code"], "data.blend = ...") == {"": 5, "code": 6, "math": 0}

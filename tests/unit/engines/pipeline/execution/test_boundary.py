@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave.engines.pipeline.layers import containers
-from elaswave.engines.pipeline.layers.boundary import cross, from_parcel, to_parcel
+from elaswave.engines.pipeline.layers.boundary import cross, from_message, to_message
 from elaswave.errors import ConfigError
 
 Pair = namedtuple("Pair", "left right")
@@ -36,7 +36,7 @@ def uncut(value):
 
 
 def cut(value):
-    return from_parcel(carried(to_parcel(cross(value, "0", may_be_cut=True))))[0].value()
+    return from_message(carried(to_message(cross(value, "0", may_be_cut=True))))[0].value()
 
 
 both_ways = pytest.mark.parametrize("across", [uncut, cut])
@@ -68,9 +68,9 @@ def test_containers_and_scalars_keep_their_types(across, make):
 
 
 def test_a_worker_finds_a_class_that_it_has_never_sent(monkeypatch):
-    parcel = carried(to_parcel(cross(Frozen(torch.ones(1), Pair(1, 2)), "0", may_be_cut=True)))
+    message = carried(to_message(cross(Frozen(torch.ones(1), Pair(1, 2)), "0", may_be_cut=True)))
     monkeypatch.setattr(containers, "_classes_by_name", {})
-    assert from_parcel(parcel)[0].value() == Frozen(torch.ones(1), Pair(1, 2))
+    assert from_message(message)[0].value() == Frozen(torch.ones(1), Pair(1, 2))
     with pytest.raises(ConfigError, match="define it outside of forward"):
         containers.build(["subprocess:Popen", ["=", "args"], ["=", "true"]], [])
 
@@ -96,7 +96,7 @@ DENSE = [
 def test_a_dense_tensor_keeps_its_strides_and_costs_no_copy(x):
     x = x.detach().requires_grad_()
     activations = cross(x, "0", may_be_cut=True)
-    assert activations.value().data_ptr() == to_parcel(activations).tensors[0].data_ptr() == x.data_ptr()
+    assert activations.value().data_ptr() == to_message(activations).tensors[0].data_ptr() == x.data_ptr()
     assert uncut(x).stride() == cut(x).stride() == x.stride()
 
 

@@ -15,7 +15,7 @@ from elaswave.engines.pipeline.layers.messages import (
     DTYPES,
     HEADER_WORDS,
     PAYLOAD_BYTES_MAX,
-    Parcel,
+    ActivationMessage,
     allocate_for_header,
     allocate_payload,
     encode_header,
@@ -49,7 +49,7 @@ def header_of(description: object) -> torch.Tensor:
 @given(messages)
 def test_what_is_packed_arrives_with_its_kinds_shapes_flags_and_form(sent):
     flags = tuple(x.is_floating_point() for x in sent)
-    header = encode_header(Parcel(tuple(sent), flags, ["größe", None, -0.5]))
+    header = encode_header(ActivationMessage(tuple(sent), flags, ["größe", None, -0.5]))
     assert (header.dtype, header.shape) == (torch.int64, (HEADER_WORDS,))
     payload, (views, received_flags, form) = allocate_for_header(header)
     message = pack(sent)
@@ -112,7 +112,7 @@ values = st.recursive(st.integers(-2, 12) | st.none() | st.floats(), lambda inne
 def test_any_header_is_refused_or_described(kinds, flags, form):
     """Whatever comes in: a refusal, or room for just what is announced."""
     try:
-        _, parcel = allocate_for_header(header_of([kinds, flags, form]))
+        _, message = allocate_for_header(header_of([kinds, flags, form]))
     except ProtocolError:
         return
-    assert [(x.dtype, [*x.shape]) for x in parcel.tensors] == [(DTYPES[kind], shape) for kind, shape in kinds]
+    assert [(x.dtype, [*x.shape]) for x in message.tensors] == [(DTYPES[kind], shape) for kind, shape in kinds]

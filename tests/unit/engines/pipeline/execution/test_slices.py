@@ -33,9 +33,9 @@ from elaswave.engines.pipeline.models.comparison import shifted
 from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.engines.pipeline.models.loaded import LoadedLM
-from elaswave.engines.pipeline.parallel.sharded_layers import SlicedLayers
+from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 from elaswave.errors import ConfigError
-from elaswave.state import weight_shards as slices
+from elaswave.state import weight_shards
 
 transformers, peft = Lazy("transformers"), Lazy("peft")
 with_transformers = needs("hf", "transformers")
@@ -78,7 +78,7 @@ def test_gpt_has_the_weights_masks_and_gradients_of_one_worker(tensor, tied):
     group = Group(model, Degrees(tensor=tensor))
     whole = Group(model, NO_GROUPS)
     batches = token_batches(1, 257)
-    torch.testing.assert_close(slices.joined(group.weights), whole.weights, rtol=0, atol=0)
+    torch.testing.assert_close(weight_shards.joined(group.weights), whole.weights, rtol=0, atol=0)
     assert_alike(group.run(batches), whole.run(batches))
     piece = (1, -(-21 // tensor), 24)
     assert [x.shape for x in group.boundaries.values()] == [piece, piece, piece, (3, 7, -(-257 // tensor))]
@@ -118,7 +118,7 @@ def test_a_token_outside_the_vocabulary_is_an_error(token, target):
 def test_a_position_has_little_more_than_half_of_the_weights():
     model = GPT(Model())
     whole = Layers(model, seed=0)
-    profile = SlicedLayers(whole, model, TWO).profile()
+    profile = ShardedLayers(whole, model, TWO).profile()
     held = sum(size for size, (_, index) in zip(profile.unit_elements, profile.slices, strict=True) if index == 0)
     assert held <= 0.55 * whole.parameter_table.num_elements
 
@@ -216,7 +216,7 @@ def test_lora_has_the_gradients_of_one_worker_and_half_of_the_frozen_weights(fur
 def test_dora_is_refused_as_its_norms_need_whole_rows(tmp_path):
     model = saved(stock_model("llama"), tmp_path, {"r": 4, "target_modules": ["o_proj"], "use_dora": True})
     with pytest.raises(ConfigError, match=r"layer model\.layers\.0.*when a group cuts it"):
-        SlicedLayers(Layers(model, seed=0), model, TWO).compare_with_whole(None)
+        ShardedLayers(Layers(model, seed=0), model, TWO).compare_with_whole(None)
 
 
 @needs("hf", "peft")
@@ -224,7 +224,7 @@ def test_adapters_on_experts_are_refused(tmp_path):
     lora = {"r": 4, "target_modules": ["o_proj"], "target_parameters": ["mlp.experts.down_proj"]}
     model = saved(stock_model("qwen3_moe"), tmp_path, lora)
     with pytest.raises(ConfigError, match=r"layer model\.layers\.0.*when a group cuts it"):
-        SlicedLayers(Layers(model, seed=0), model, Degrees(expert=2)).compare_with_whole(None)
+        ShardedLayers(Layers(model, seed=0), model, Degrees(expert=2)).compare_with_whole(None)
 
 
 class LargestWrite(TorchDispatchMode):
@@ -247,13 +247,13 @@ def test_no_position_writes_all_experts_and_yet_has_the_weights_of_one_worker(fi
     stock.save_pretrained(tmp_path, save_original_format=files == "single experts")
     model = CausalLM(stock.config, [] if files == "none" else [tmp_path / "model.safetensors"])
     whole = Layers(model, seed=0)
-    sliced = SlicedLayers(whole, model, Degrees(expert=4))
-    sliced.enter(3)
+    sharded = ShardedLayers(whole, model, Degrees(expert=4))
+    sharded.enter(3)
     with LargestWrite() as largest:
-        units = [sliced.initial_values(unit) for unit in range(len(sliced.parameter_table.layers_by_unit))]
-        sliced.build_for_computation(1, torch.bfloat16)
+        units = [sharded.initial_values(unit) for unit in range(len(sharded.parameter_table.layers_by_unit))]
+        sharded.build_for_computation(1, torch.bfloat16)
     assert largest.elements == max(map(len, units)) == 3 * 3 * 64 * 32
-    torch.testing.assert_close(slices.joined(weights_of(sliced)), weights_of(whole), rtol=0, atol=0)
+    torch.testing.assert_close(weight_shards.joined(weights_of(sharded)), weights_of(whole), rtol=0, atol=0)
 
 
 @with_transformers
@@ -268,7 +268,7 @@ def test_no_position_writes_all_experts_and_yet_has_the_weights_of_one_worker(fi
 def test_degrees_that_do_not_suit_a_model_are_refused(kind, degrees, words):
     model = CausalLM(stock_model(kind).config)
     with pytest.raises(ConfigError, match=words):
-        SlicedLayers(Layers(model, seed=0), model, degrees)
+        ShardedLayers(Layers(model, seed=0), model, degrees)
 
 
 @with_transformers
@@ -357,11 +357,11 @@ def test_a_scripts_own_layers_have_torchs_gradients(plan):
 def test_a_wrong_plan_is_refused(plan, words):
     model = own_layers(plan, shifts=True)
     with pytest.raises(ConfigError, match=words):
-        SlicedLayers(Layers(model, seed=0, loss=SQUARES), model, TWO).compare_with_whole(INPUTS)
+        ShardedLayers(Layers(model, seed=0, loss=SQUARES), model, TWO).compare_with_whole(INPUTS)
 
 
 def test_hooks_on_gradients_are_refused():
     model = own_layers(PLAN)
     model[0].norm.weight.register_hook(lambda gradient: gradient.clamp(-1, 1))
     with pytest.raises(ConfigError, match="sees only a part"):
-        SlicedLayers(Layers(model, seed=0, loss=SQUARES), model, TWO).check_gradient_hooks()
+        ShardedLayers(Layers(model, seed=0, loss=SQUARES), model, TWO).check_gradient_hooks()

@@ -23,7 +23,7 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout
-from elaswave.engines.pipeline.layers.messages import Parcel
+from elaswave.engines.pipeline.layers.messages import ActivationMessage
 
 DEPTH, WIDTH, TARGETS = 4, 6, 3
 MEASURED = 2
@@ -126,8 +126,8 @@ def test_any_segments_and_any_order_give_the_bits_of_one_segment(data):
 def test_what_is_to_be_added_at_once_waits_for_its_other_parts():
     alone = stage()
     for micro_batch in range(MICRO_BATCHES):
-        alone.forward(MEASURED, micro_batch, 0, DEPTH, Parcel(), ((0, DEPTH),))
-        alone.backward_input(MEASURED, micro_batch, 0, DEPTH, Parcel(), at_once=True)
+        alone.forward(MEASURED, micro_batch, 0, DEPTH, ActivationMessage(), ((0, DEPTH),))
+        alone.backward_input(MEASURED, micro_batch, 0, DEPTH, ActivationMessage(), at_once=True)
         alone.backward_weight(micro_batch, 0, DEPTH)
     assert same_sums(sums_of([alone]), reference())
 

@@ -30,7 +30,7 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.layers.messages import Parcel
+from elaswave.engines.pipeline.layers.messages import ActivationMessage
 from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
@@ -112,10 +112,10 @@ def test_nothing_is_kept_of_a_forward_below_all_missing_layers():
     way = [(0, 0, 3), (1, 3, LAYERS)]
     missing = ((4, LAYERS),)
     compute_forward(members, way, 0, missing)
-    outputs = members[0].forward(1, 0, 0, 3, Parcel(), missing)
+    outputs = members[0].forward(1, 0, 0, 3, ActivationMessage(), missing)
     assert not any(x.grad_fn for x in outputs.tensors)
     with pytest.raises(KeyError):
-        members[0].backward_input(1, 0, 0, 3, Parcel())
+        members[0].backward_input(1, 0, 0, 3, ActivationMessage())
 
 
 def test_uses_of_a_tied_weight_on_two_stages_add_up():
@@ -133,24 +133,24 @@ def test_uses_of_a_tied_weight_on_two_stages_add_up():
 
 def test_what_goes_from_segment_to_segment_are_tuples_of_any_dtypes():
     stage = whole_stage(dtype=torch.bfloat16)
-    received = carried(stage.forward(1, 0, 0, 2, Parcel(), ALL))
+    received = carried(stage.forward(1, 0, 0, 2, ActivationMessage(), ALL))
     x, tokens = received.tensors
     assert x.dtype == torch.bfloat16
     assert tokens.dtype == torch.int64
     assert received.takes_gradient == (True, False)
     (loss,) = stage.forward(1, 0, 2, LAYERS, received, ALL).tensors
     assert loss.dtype == torch.float32
-    gradients = stage.backward_input(1, 0, 2, LAYERS, Parcel())
+    gradients = stage.backward_input(1, 0, 2, LAYERS, ActivationMessage())
     assert [(gradient.dtype, gradient.shape) for gradient in gradients.tensors] == [(x.dtype, x.shape)]
     assert stage.backward_input(1, 0, 0, 2, gradients).tensors == ()
 
 
 def test_unfinished_passes_of_a_step_are_dropped():
     stage = whole_stage()
-    stage.forward(1, 3, 0, LAYERS, Parcel(), ALL)
+    stage.forward(1, 3, 0, LAYERS, ActivationMessage(), ALL)
     stage.drop_passes()
     with pytest.raises(KeyError):
-        stage.backward_input(1, 3, 0, LAYERS, Parcel())
+        stage.backward_input(1, 3, 0, LAYERS, ActivationMessage())
     compute([stage], [(0, 0, LAYERS)], 1)
     stage.gradients.begin()
     for micro_batch in range(MICRO_BATCHES):
@@ -203,18 +203,18 @@ def test_layers_that_stay_keep_their_modules_weights_and_sums():
 
 def test_holding_the_same_layers_only_drops_unfinished_passes():
     stage = whole_stage()
-    stage.forward(1, 0, 0, LAYERS, Parcel(), ALL)
+    stage.forward(1, 0, 0, LAYERS, ActivationMessage(), ALL)
     weights, sums = stage.weights, stage.gradients.sums
     stage.hold(range(LAYERS), weights.buckets.keys, 5)
     assert stage.weights is weights
     assert stage.gradients.sums == sums
     with pytest.raises(KeyError):
-        stage.backward_input(1, 0, 0, LAYERS, Parcel())
+        stage.backward_input(1, 0, 0, LAYERS, ActivationMessage())
 
 
 def test_a_layer_that_is_not_held_cannot_be_computed():
     with pytest.raises(KeyError):
-        hold(empty_stage(), [0, 1]).forward(1, 0, 0, 3, Parcel(), ALL)
+        hold(empty_stage(), [0, 1]).forward(1, 0, 0, 3, ActivationMessage(), ALL)
 
 
 def test_the_next_version_of_the_weights_is_computed_with_wherever_it_lies():
@@ -276,8 +276,8 @@ class Loud(nn.Module):
 )
 def test_a_gradient_that_is_not_finite_names_parameter_micro_batch_and_value(factor, told):
     stage = whole_stage(layers_of(Toy(Loud(factor))))
-    stage.forward(1, 4, 0, 2, Parcel(), ((0, 2),))
-    stage.backward_input(1, 4, 0, 2, Parcel())
+    stage.forward(1, 4, 0, 2, ActivationMessage(), ((0, 2),))
+    stage.backward_input(1, 4, 0, 2, ActivationMessage())
     stage.backward_weight(4, 0, 2)
     assert re.match(rf"{told}; .*optimizer.lr", stage.gradients.not_finite.cause)
 
@@ -288,8 +288,8 @@ def test_immediate_and_deferred_gradients_give_the_same_sums(dtype):
     missing = ((0, 1), (2, LAYERS))
     for stage, at_once in zip(stages, (False, True), strict=True):
         for micro_batch in range(MICRO_BATCHES):
-            stage.forward(1, micro_batch, 0, LAYERS, Parcel(), missing)
-            stage.backward_input(1, micro_batch, 0, LAYERS, Parcel(), at_once=at_once)
+            stage.forward(1, micro_batch, 0, LAYERS, ActivationMessage(), missing)
+            stage.backward_input(1, micro_batch, 0, LAYERS, ActivationMessage(), at_once=at_once)
             stage.backward_weight(micro_batch, 0, LAYERS)
     assert same_sums(sums_of([stages[0]]), sums_of([stages[1]]))
 
@@ -377,7 +377,7 @@ def test_a_layer_may_begin_to_draw_late():
 def test_layers_that_keep_something_from_one_micro_batch_to_the_next_are_refused():
     stage = whole_stage(layers_of(Toy(nn.InstanceNorm1d(5, track_running_stats=True))))
     with pytest.raises(ConfigError, match=r"layer 1'?: changes its buffers? .*in forward; keep nothing"):
-        stage.forward(1, 0, 0, 2, Parcel(), ((0, 2),))
+        stage.forward(1, 0, 0, 2, ActivationMessage(), ((0, 2),))
 
 
 def test_buffers_that_are_only_read_or_made_on_first_use_are_welcome():

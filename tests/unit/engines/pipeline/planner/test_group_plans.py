@@ -39,7 +39,7 @@ def test_mates_run_the_same_operations_on_the_same_rounds_in_every_plan(ranks, g
 
 def test_each_position_holds_its_own_slices_and_an_idle_mate_none():
     profile = model_of([1.0], ties=[[0]] * 6)
-    profile = replace(profile, slices=((1, 0), (2, 0), (2, 1), *((4, position) for position in range(4))))
+    profile = replace(profile, weight_shards=((1, 0), (2, 0), (2, 1), *((4, position) for position in range(4))))
     plan = make_plan(config_of(tensor=2, expert=4), None, view_of([0, 4, 5, 6, 7]), profile)
     holders = {bucket.units: bucket.members for bucket in plan.buckets}
     assert holders == {(0,): (1, 2, 3, 4), (1,): (1, 3), (2,): (2, 4), (3,): (1,), (4,): (2,), (5,): (3,), (6,): (4,)}
