@@ -57,10 +57,9 @@ def _train(argv: Sequence[str]) -> None:
 
 
 def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> float:
-    """Join the job, train all steps, and return the last loss. Each step is repeated until it is committed."""
+    """Join the job, train all steps of a completed config, and return the last loss."""
     from elaswave.config.readers import unread
     from elaswave.core import joining
-    from elaswave.engines.pipeline.data.completion import complete
     from elaswave.engines.pipeline.footprint import check_size, refusing_lack_of_memory
     from elaswave.engines.pipeline.later_data import LaterData, OpenTasks
     from elaswave.engines.pipeline.models.build import build_model
@@ -70,7 +69,6 @@ def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | No
     from elaswave.run.run_folder import current_run_folder
     from elaswave.state.checkpoint.stored_settings import refuse_unread
 
-    config = complete(config, current_run_folder())
     settings = [*unread(config, config.readers), *unread_by_optimizer(config.optimizer)]
     refuse_unread(settings, config, current_run_folder(), _tell_once)
     with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job, refusing_lack_of_memory(config):

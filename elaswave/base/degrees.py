@@ -12,8 +12,10 @@ also has a *rank in the group*. The micro-batches that a group computes at once 
 No plan changes which micro-batches meet in a round, so no bit depends on which group computes it.
 """
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, fields
 from functools import cached_property
+from typing import Self
 
 from elaswave.base.grouping import grouped
 from elaswave.base.topology import View
@@ -27,6 +29,15 @@ class Degrees:
 
     tensor: int = 1
     expert: int = 1
+
+    @classmethod
+    def names(cls) -> list[str]:
+        """Return the names of the degrees, which are also those of their settings in `[parallelism]`."""
+        return [field.name for field in fields(cls)]
+
+    @classmethod
+    def of(cls, value_of: Callable[[str], int]) -> Self:
+        return cls(**{name: value_of(name) for name in cls.names()})
 
     @cached_property
     def ranks_per_micro_batch(self) -> int:
@@ -60,7 +71,7 @@ class Degrees:
         return round_number * self.round_size + group_rank // self.ranks_per_micro_batch
 
     def __str__(self) -> str:
-        return f"tensor = {self.tensor} and expert = {self.expert}"
+        return " and ".join(f"{name} = {degree}" for name, degree in asdict(self).items())
 
 
 NO_GROUPS = Degrees()

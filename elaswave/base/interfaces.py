@@ -1,17 +1,19 @@
 """The network interfaces of this host, and which of them NCCL's and gloo's variables name."""
 
-import ctypes
+import fcntl
 import ipaddress
 import socket
-from collections.abc import Iterator, Sequence
+import struct
+from array import array
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
+
+lazy import psutil
 
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
-IFF_UP = 0x1
-IFF_RUNNING = 0x40
-IFF_LOWER_UP = 0x10000  # it has a carrier; the kernel sets IFF_RUNNING up to a second later
-_ADDRESS_BYTES = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(8, 24)}  # within `sockaddr_in`, `sockaddr_in6`
+SIOCETHTOOL, ETHTOOL_GLINK = 0x8946, 0xA
 
 
 class Interface(NamedTuple):
@@ -21,43 +23,34 @@ class Interface(NamedTuple):
     address: str
 
 
-class _Entry(ctypes.Structure):
-    """The beginning of `struct ifaddrs`."""
-
-    _fields_ = (
-        ("next", ctypes.c_void_p),
-        ("name", ctypes.c_char_p),
-        ("flags", ctypes.c_uint),
-        ("address", ctypes.c_void_p),
-    )
-
-
 def of_this_host() -> list[Interface]:
     """Return the addresses at which another host might reach this one: IPv4 first, else in the kernel's order."""
-    libc = ctypes.CDLL(None)
-    first = ctypes.c_void_p()
-    if libc.getifaddrs(ctypes.byref(first)):
-        return []  # a sandbox may forbid netlink
     try:
-        return sorted(_reachable(first.value), key=lambda interface: ":" in interface.address)
-    finally:
-        libc.freeifaddrs(first)
+        addresses, running = psutil.net_if_addrs(), {name for name, x in psutil.net_if_stats().items() if x.isup}
+    except OSError:  # a sandbox may forbid netlink
+        return []
+    return [
+        Interface(name, entry.address)
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for name, entries in addresses.items()
+        for entry in entries
+        if entry.family == family and _is_routable(entry.address)
+        if name.partition(":")[0] in running or _has_carrier(name)
+    ]
 
 
-def _reachable(pointer: int | None) -> Iterator[Interface]:
-    """Yield the addresses of running interfaces in a `getifaddrs` list, except loopback and IPv6 link-local ones."""
-    while pointer:
-        entry = _Entry.from_address(pointer)
-        pointer = entry.next
-        is_running = entry.flags & IFF_UP and entry.flags & (IFF_RUNNING | IFF_LOWER_UP)
-        family = ctypes.c_ushort.from_address(entry.address).value if entry.address else None
-        if not is_running or family not in _ADDRESS_BYTES:
-            continue
-        address_bytes = _ADDRESS_BYTES[socket.AddressFamily(family)]
-        address = ipaddress.ip_address(ctypes.string_at(entry.address, address_bytes.stop)[address_bytes])
-        needs_scope = address.version == 6 and address.is_link_local  # which differs from host to host
-        if not (address.is_loopback or needs_scope):
-            yield Interface(entry.name.decode(errors="replace"), str(address))
+def _is_routable(text: str) -> bool:
+    """Return false for loopback, and for link-local IPv6, whose scope differs from host to host."""
+    address = ipaddress.ip_address(text)
+    return not (address.is_loopback or (address.version == 6 and address.is_link_local))
+
+
+def _has_carrier(name: str) -> bool:
+    """Ask an interface's driver for its link, as the kernel calls it running up to a second later."""
+    answer = array("I", (ETHTOOL_GLINK, 0))
+    with suppress(OSError), socket.socket() as probe:
+        fcntl.ioctl(probe, SIOCETHTOOL, struct.pack("16sP16x", name.encode(), answer.buffer_info()[0]))
+    return bool(answer[1])
 
 
 def named_by(variable: str, value: str, interfaces: Sequence[Interface]) -> list[Interface]:

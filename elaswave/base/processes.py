@@ -5,7 +5,7 @@ import os
 import select
 import signal
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
@@ -18,7 +18,6 @@ from elaswave.base.topology import MACHINE_DIGITS
 _STOPPED_STATES = frozenset("tT")
 _RUNNING_STATES = frozenset("RD")
 _FLAGS_FIELD = 6  # field 9 in proc_pid_stat(5)
-_CPU_TIME_FIELDS = slice(11, 15)  # fields 14 to 17 in proc_pid_stat(5)
 _THREADS_FIELD = 17  # field 20 in proc_pid_stat(5)
 _PENDING_FIELD = 28  # field 31 in proc_pid_stat(5)
 _EXIT_STATUS_FIELD = 49  # field 52 in proc_pid_stat(5)
@@ -63,10 +62,16 @@ def _is_thread_ending(thread: int) -> bool:
     return fields is None or bool(int(fields[_FLAGS_FIELD]) & _PF_EXITING or int(fields[_PENDING_FIELD]) & _SIGKILL_BIT)
 
 
+def _ask[T](pid: int, question: Callable[[psutil.Process], T], default: T) -> T:
+    """Return what psutil tells of a process; the `default` if that has ended, or is hidden."""
+    with contextlib.suppress(psutil.Error):
+        return question(psutil.Process(pid))
+    return default
+
+
 def cpu_seconds(pid: int) -> float:
     """Return the processor time of a process, including that of its children that have ended."""
-    fields = _stat(pid)
-    return 0.0 if fields is None else sum(map(int, fields[_CPU_TIME_FIELDS])) / os.sysconf("SC_CLK_TCK")
+    return _ask(pid, lambda process: sum(process.cpu_times()[:4]), 0.0)
 
 
 def io_bytes(pid: int) -> int:
@@ -120,24 +125,17 @@ def describe_exit(exit_code: int, *, is_out_of_memory: bool = False) -> str:
 
 
 def parent_pid(pid: int) -> int:
-    fields = _stat(pid)
-    return 0 if fields is None else int(fields[1])  # field 4 in proc_pid_stat(5)
+    return _ask(pid, psutil.Process.ppid, 0)
 
 
 def command_of(pid: int) -> list[str]:
     """Return the words of a process's command line; one empty word if it has ended, or is hidden."""
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").removesuffix("\0").split("\0")
-    except OSError:
-        return [""]
+    return _ask(pid, psutil.Process.cmdline, []) or [""]
 
 
-def ancestors() -> Iterator[int]:
-    """Yield the pids of this process's parent, of its parent, and so on."""
-    pid = os.getppid()
-    while pid:
-        yield pid
-        pid = parent_pid(pid)
+def ancestors() -> list[int]:
+    """Return the pids of this process's parent, of its parent, and so on."""
+    return [parent.pid for parent in psutil.Process().parents()]
 
 
 def started_ticks(pid: int) -> int:

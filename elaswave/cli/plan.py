@@ -22,7 +22,7 @@ from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.dvfs.backends import Simulated
 from elaswave.engines.pipeline.footprint import footprint_of
 from elaswave.engines.pipeline.planner.dvfs import AvailableClocks, Clocks, clocks_of
-from elaswave.engines.pipeline.planner.memory import Footprint, WorkerMemory, memory_of, peak_of_join, weight_bytes
+from elaswave.engines.pipeline.planner.memory import Footprint, WorkerMemory, memory_of, peak_of_join
 from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.engines.pipeline.planner.timetable import plan_timetable
@@ -109,7 +109,9 @@ def data_to_move(config: Config, footprint: Footprint, before: Forecast, after: 
         return DataToMove(state_bytes=0, weight_bytes=0, lost=lost)
     moved = sum(part.stop - part.start for part in diff(before.layout, after.layout, holders, after.plan.worker_ids))
     weights = _new_elements(footprint.profile, before.plan, after.plan)
-    return DataToMove(state_bytes=moved * footprint.state_bytes, weight_bytes=weights * weight_bytes(config), lost=())
+    return DataToMove(
+        state_bytes=moved * footprint.state_bytes, weight_bytes=weights * config.training.precision.itemsize, lost=()
+    )
 
 
 def _surviving_holders(before: Forecast, survivors: Collection[str]) -> list[tuple[str, ...]]:

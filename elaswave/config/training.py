@@ -281,6 +281,15 @@ class Precision(StrEnum):  # of activations; weights, sums and optimizer state a
     FP32 = "fp32"
     BF16 = "bf16"
 
+    @property
+    def dtype_name(self) -> str:
+        """The name of torch's dtype, which ends with its number of bits."""
+        return {Precision.FP32: "float32", Precision.BF16: "bfloat16"}[self]
+
+    @property
+    def itemsize(self) -> int:
+        return int(self.dtype_name[-2:]) // 8
+
 
 class Denormals(StrEnum):
     AUTO = "auto"

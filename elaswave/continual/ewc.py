@@ -40,6 +40,7 @@ from torch import Tensor, nn
 
 from elaswave.continual.fisher import Penalty
 from elaswave.continual.shards import local, placed_like, unsharded
+from elaswave.state.checkpoint import migrate
 
 PenaltyTerm = tuple[Tensor, Tensor]  # importance and anchor
 
@@ -231,9 +232,7 @@ class ByParameter(torch.optim.Optimizer):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
-        for group in self.param_groups:  # earlier releases had fewer options
-            for name, value in self.defaults.items():
-                group.setdefault(name, value)
+        migrate.add_later_options(self)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state in float32 or better, where torch would round it to the parameter's dtype."""

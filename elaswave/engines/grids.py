@@ -7,6 +7,7 @@ simulates every micro-batch, one worker stands for its stage here, so the effort
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from itertools import cycle, islice, pairwise, product
 from typing import NamedTuple
 
@@ -77,7 +78,7 @@ def _grids_of(config: Config, footprint: Footprint, degrees: Degrees, job: JobSi
         chunks = config.parallelism.virtual_stages if stages > 1 else 1
         if rest or replicas > rounds or stages * chunks > footprint.profile.num_layers:
             continue
-        grid = {"stages": stages, "virtual_stages": chunks, "tensor": degrees.tensor, "expert": degrees.expert}
+        grid = {"stages": stages, "virtual_stages": chunks, **asdict(degrees)}
         parallel = config.parallelism.model_copy(update=grid)
         pipeline = _Pipeline(config.model_copy(update={"parallelism": parallel}), footprint, job)
         healthy = pipeline.needs([replicas] * stages)
@@ -120,7 +121,7 @@ class _Pipeline:
             for stage, passes in enumerate(self._fullest_passes(segments, sizes, rounds))
         ]
         # Behind the passes, replicas sum gradients, step their shards, send them to the holders, and gather weights.
-        exchanged = (memory.sum_bytes(config) + memory.weight_bytes(config)) * (max(held) - min(shards))
+        exchanged = (memory.sum_bytes(config) + config.training.precision.itemsize) * (max(held) - min(shards))
         update_s = (exchanged + sum(snapshots) * FLOAT_BYTES) / self._bandwidth
         update_s += max(shards) * (2 * self._footprint.state_bytes + FLOAT_BYTES) / job.device_speed
         return Needs(
@@ -185,7 +186,9 @@ class _Pipeline:
         )
         if footprint.products[layer] and layer < len(footprint.products) - 1:
             rate = job.attention_flops if config.training.numerics is Numerics.FAST else job.deterministic_flops
-            operations = ATTENTION_PRODUCTS * config.model.sequence_length * piece_bytes / memory.weight_bytes(config)
+            operations = (
+                ATTENTION_PRODUCTS * config.model.sequence_length * piece_bytes / config.training.precision.itemsize
+            )
             seconds += operations / (job.float32_flops if is_wide else rate)
             pieces = 2 * TENSOR_EXCHANGES * (tensor - 1) + EXPERT_EXCHANGES * footprint.experts_per_token * (
                 1 - 1 / size
@@ -193,4 +196,4 @@ class _Pipeline:
             seconds = max(seconds + pieces * piece_bytes / job.nvlink, BLOCK_LAUNCHES_S)
         seconds *= 1 + config.training.activation_checkpointing / PASSES
         held, _ = self._held_and_shard([layer], 1)
-        return seconds + held * (memory.weight_bytes(config) + 2 * memory.sum_bytes(config)) / job.device_speed
+        return seconds + held * (config.training.precision.itemsize + 2 * memory.sum_bytes(config)) / job.device_speed

@@ -5,7 +5,7 @@ What a healthy step adds to a run stays out of memory: its commits and ballots a
 
 import json
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
 from operator import or_
@@ -20,6 +20,7 @@ from elaswave.errors import ConfigError
 from elaswave.run.by_step import EventsByStep
 from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
+from elaswave.state.checkpoint import migrate
 
 Number = Annotated[int, Field(ge=0, lt=1 << 63)]
 Layer = Annotated[int, Field(ge=0, le=1 << 14)]  # bounded, as the checker goes through layers one by one
@@ -259,7 +260,7 @@ def read_record(folder: Path, until_t: float = math.inf) -> RunRecord:
     num_layers = 0
     newest_t = -math.inf
     for path, process in files.items():
-        for event in _with_corrected_times(_events(path)):
+        for event in migrate.with_corrected_times(_events(path)):
             newest_t = max(newest_t, min(event["t"], until_t))
             if event["t"] > until_t:
                 continue
@@ -322,12 +323,3 @@ def _parsed(line: bytes) -> object:
             return json.loads(line)
         except ValueError, RecursionError:
             return None
-
-
-def _with_corrected_times(events: Iterable[Event]) -> Iterator[Event]:
-    """Yield the events of a process with correct times, also if an earlier release has let a fault shift them."""
-    ahead_s = 0.0
-    for event in events:
-        yield {**event, "t": event["t"] - ahead_s} if ahead_s else event
-        if event["kind"] == Kind.FAULT and "ahead_s" in event:
-            ahead_s = event["ahead_s"]

@@ -13,7 +13,7 @@ from elaswave.run.event_reading import as_integer, as_mapping
 def degrees_in(config: object) -> Degrees:
     """Return the degrees of tensor and expert parallelism in the config of a run's first event."""
     parallelism = as_mapping(as_mapping(config).get("parallelism"))
-    return Degrees(**{key: max(1, as_integer(parallelism.get(key)) or 1) for key in ("tensor", "expert")})
+    return Degrees.of(lambda name: max(1, as_integer(parallelism.get(name)) or 1))
 
 
 @dataclass(frozen=True, slots=True)

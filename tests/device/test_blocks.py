@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,14 +12,13 @@ from torch import nn
 
 import elaswave as ew
 from elaswave.base.device import CPU
-from elaswave.base.device_copies import pinned
 from elaswave.communicator import device_group
 from elaswave.communicator.device_group import DeviceGroup, HostStaging
 from elaswave.communicator.spans import collect, spread
 from elaswave.engines.pipeline.phases.exchange import HeldBucket
 from elaswave.engines.pipeline.phases.gathering import gather_weights
 from elaswave.engines.pipeline.shards.buckets import Buckets
-from elaswave.engines.pipeline.shards.weights import DeviceWeights, Weights
+from elaswave.engines.pipeline.shards.weights import Weights
 from elaswave.errors import PeerLost
 from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.parameter_table import ParameterUse, make_parameter_table
@@ -143,10 +141,12 @@ def test_who_waits_for_a_block_hears_of_a_lost_member(hanging: Callable[[], None
 def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str], monkeypatch: pytest.MonkeyPatch):
     table = make_parameter_table([(ParameterUse("weight", (10, 20)),) for _ in range(4)], list("0123"))
     layout, key = cut(table.unit_sizes(), 2, chunk=1), (0, 1, 2, 3)
-    weights = Weights(Buckets(table, [key]), torch.float32, partial(pinned, device=DEVICE))
+    weights = Weights(table, torch.float32)
+    weights.set_device(DEVICE)
+    weights.hold(Buckets(table, [key]), 0)
     weights.begin_version()
     parameters = {number: [(nn.Parameter(torch.zeros(10, 20, device=DEVICE)), number)] for number in key}
-    shown, new = DeviceWeights(), torch.arange(800.0)
+    shown, new = weights.on_device, torch.arange(800.0)
     shown.hold(parameters, weights)
     put = shown.put
     monkeypatch.setattr(shown, "put", lambda unit, *rest: (told.append(f"shows {unit}"), put(unit, *rest)))
@@ -159,15 +159,13 @@ def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str],
             told.append("gathered")
 
     group = Everything(told)
-    stage = SimpleNamespace(
-        device=DEVICE, weights=weights, refresh_device_weights=lambda: shown.refresh(weights), bind=lambda: None
-    )
+    held = SimpleNamespace(device=DEVICE, weights=weights, bind=lambda: None)
     optimizer = SimpleNamespace(host_slot=lambda: (slot, None), master_on_device=lambda: None)
     shards = SimpleNamespace(layout=layout, index=0, optimizer=optimizer)
     member = SimpleNamespace(collective_backend=SimpleNamespace(is_on=False))
     own = torch.cat([new[start:stop] for start, stop in layout.ranges(0)])
     slot = SimpleNamespace(tensors={MASTER: own})
-    gather_weights(member, stage, shards, [HeldBucket(0, key, (0, 1), group)], 1)  # type: ignore[arg-type]
+    gather_weights(member, held, shards, [HeldBucket(0, key, (0, 1), group)], 1)  # type: ignore[arg-type]
     assert [what for what in told if what != "gathered"] == [f"shows {unit}" for unit in key]
     assert told.index("shows 1") < told.index("shows 2") - 1  # others were gathered in between
     assert told[-2:] == ["gathered", "shows 3"]

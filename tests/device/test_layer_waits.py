@@ -77,15 +77,15 @@ def test_layers_behind_a_cut_do_not_wait_and_have_the_mask_of_the_cpu(kind, batc
     model = model_of(kind, 2)
 
     def loss_on(device):
-        stage = empty_stage(Layers(model, seed=0), source=Repeated(BATCHES[batch]))
-        stage.set_device(device)
-        stop = stage.layers.num_layers
-        hold(stage, range(stop))
+        worker = empty_stage(Layers(model, seed=0), source=Repeated(BATCHES[batch]))
+        worker.set_device(device)
+        stop = worker.layers.num_layers
+        hold(worker, range(stop))
         everything = ((0, stop),)
         for micro_batch in range(3):  # the first two have checks of their own
             before = pretend.counts().waits
-            message = stage.forward(1, micro_batch, 0, 2, None, everything)
-            (loss,) = stage.forward(1, micro_batch, 2, stop, message, everything).tensors
+            message = worker.stage.forward(1, micro_batch, 0, 2, None, everything)
+            (loss,) = worker.stage.forward(1, micro_batch, 2, stop, message, everything).tensors
         assert pretend.counts().waits == before
         return loss.item()
 

@@ -15,7 +15,6 @@ from elaswave.config import Numerics
 from elaswave.engines.pipeline.optimizer.makers import OPTIMIZERS
 from elaswave.engines.pipeline.shards.buckets import Buckets
 from elaswave.engines.pipeline.shards.gradients import StageGradients
-from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.zero import stepper
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer, make_shard
@@ -89,7 +88,9 @@ def test_an_update_arrives_in_the_spent_sums_and_only_the_next_gradient_waits_fo
     make = lambda _: ShardSnapshot(RANGES, rule.schema.kinds, rule, DEVICE)  # noqa: E731
     snapshots = Snapshots(FakeNetwork(["a", "b"]).groups[0], layout_epoch=1, holders=[[1], [0]], make_snapshot=make)
     table = make_parameter_table([(ParameterUse("weight", (room,)),)], ["0"])
-    sums = StageGradients(Buckets(table, [(0,)]), partial(Accumulator, device=DEVICE, numerics=Numerics.FAST))
+    sums = StageGradients(table, Numerics.FAST)
+    sums.device = DEVICE
+    sums.hold(Buckets(table, [(0,)]))
     update = Update(version=1, rows=[gradient.to(DEVICE)])
 
     def echo(sends, receives):

@@ -22,7 +22,7 @@ from elaswave.engines.pipeline.dvfs import backends
 
 backends.Cpufreq.__init__.__defaults__ = (Path(sys.argv[1]),)
 from elaswave.config import load
-from elaswave.train import train
+from support.configured import train
 
 train(load(sys.argv[2], ["--dvfs.backend=cpufreq", "--dvfs.nominal_mhz=1800", "--training.steps=100000"]))
 """

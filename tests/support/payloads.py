@@ -76,11 +76,11 @@ def _right(job: Job, data: Any, step: int) -> float:
     """Share of the samples of the task of a step."""
     (task,) = [parts for start, parts in tasks_in(data).items() if start <= step][-1]
     x, classes = data.inputs_and_targets(torch.stack([data.sample(task.start + number) for number in range(task.size)]))
-    stage = pipeline_of(job).stage
-    for number in range(stage.layers.num_layers):
-        module = stage.layers.build(number)
+    held = pipeline_of(job).parts.held
+    for number in range(held.layers.num_layers):
+        module = held.layers.build(number)
         named = dict(module.named_parameters())
-        for name, index in stage.layers.parameter_table.of_layer(number):
-            named[name].copy_(stage.weights.parameter(index))
+        for name, index in held.layers.parameter_table.of_layer(number):
+            named[name].copy_(held.weights.parameter(index))
         x = module.eval()(x)
     return float((x.argmax(1) == classes[:, 0]).float().mean())

@@ -12,6 +12,7 @@ import pretend
 from elaswave import train
 from elaswave.engines.pipeline import evaluation, step
 from elaswave.engines.pipeline.execution import executor, stage
+from elaswave.engines.pipeline.execution.held_layers import HeldLayers
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.state.zero.snapshots import ShardSnapshot
 
@@ -22,7 +23,7 @@ PLACES = {
     "update": (LocalShards, "step"),
     "gather": (step, "gather_weights"),
     "snapshot": (ShardSnapshot, "queue_blocks"),
-    "recovery": (stage.Stage, "_add_layer"),
+    "recovery": (HeldLayers, "_add_layer"),
     "evaluation": (evaluation.Evaluation, "_compute_segment"),
 }
 

@@ -31,9 +31,8 @@ RULES = {
     name: decaying(partial(make, weight_decay=0.1), DECAYED, SIZE, lambda step: 0.01 / step)
     for name, make in {"torch's AdamW": torch.optim.AdamW, "our AdamW": AdamW}.items()
 }
-STAGE: Any = SimpleNamespace(
-    layers=SimpleNamespace(parameter_table=SimpleNamespace(unit_bounds=((0, 1000), (1000, 1300), (1300, SIZE)))),
-    weights=SimpleNamespace(dtype=torch.float32),
+WEIGHTS: Any = SimpleNamespace(
+    table=SimpleNamespace(unit_bounds=((0, 1000), (1000, 1300), (1300, SIZE))), dtype=torch.float32
 )
 SETTINGS = Snapshot()
 
@@ -121,7 +120,7 @@ class Members:
 
     def step_shard(self, member: int) -> int | None:
         """Return the new digest; None if the shard was damaged."""
-        digests = self.shards[member].step(STAGE, SETTINGS)
+        digests = self.shards[member].step(WEIGHTS, SETTINGS)
         return None if digests is None else digests.state
 
     def parts(self, version: int, **how: Any) -> list[Callable[[], object]]:
@@ -157,7 +156,7 @@ class Members:
         def roll_forward(shards: LocalShards) -> None:
             member: Any = SimpleNamespace(world=lambda: None, recorder=None, config=SimpleNamespace(snapshot=SETTINGS))
             state: Any = SimpleNamespace(kept_shards=lambda: [shards])
-            damaged = recovery_reports.roll_forward(member, STAGE, state)
+            damaged = recovery_reports.roll_forward(member, WEIGHTS, state)
             offers[f"w{shards.index}"] = [offer for offer in shards.offers() if offer not in damaged]
 
         def report(recorder: None, shard: int, version: int, *, is_owner: bool) -> None:

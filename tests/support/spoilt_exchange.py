@@ -10,27 +10,26 @@ from unittest import mock
 
 import torch
 
-from elaswave.engines.pipeline.phases.exchange import MODEL_PARALLEL, Exchange
+from elaswave.engines.pipeline import build
+from elaswave.engines.pipeline.execution.group_exchange import MODEL_PARALLEL, shift_in_group
 
-shift = Exchange.shift_among_mates
 
-
-def spoilt_shift(self: Exchange, sends, receives) -> None:
-    shift(self, sends, receives)
+def spoilt_shift(member, meters, sends, receives) -> None:
+    shift_in_group(member, meters, sends, receives)
     order = Path(os.environ.get("SPOILS_EXCHANGE", "/"))
-    backend = self._member.collective_backend
+    backend = member.collective_backend
     if order.name == "counts":
-        if self._member.rank == 0 and backend.is_on and receives[0][1].dtype is torch.int64 and order.is_file():
+        if member.rank == 0 and backend.is_on and receives[0][1].dtype is torch.int64 and order.is_file():
             order.unlink()
             receives[0][1].fill_(1 << 40)
         return
     targets = [tensor for _, tensor in receives if tensor.is_floating_point()]
-    if self._member.rank == 0 and targets and backend.is_on and not backend.is_on_probation and order.is_file():
+    if member.rank == 0 and targets and backend.is_on and not backend.is_on_probation and order.is_file():
         order.unlink()
         for tensor in targets:
             tensor.fill_(torch.nan)
-        mates = backend.present(self._member.communicator.group(MODEL_PARALLEL), targets[0].device)
-        mates.confirm = mock.Mock(side_effect=RuntimeError("the group was aborted"))
+        group = backend.present(member.communicator.group(MODEL_PARALLEL), targets[0].device)
+        group.confirm = mock.Mock(side_effect=RuntimeError("the group was aborted"))
 
 
-Exchange.shift_among_mates = spoilt_shift
+build.shift_in_group = spoilt_shift

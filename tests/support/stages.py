@@ -8,14 +8,15 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.execution.following import ScriptFollower
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.config import from_mapping
+from elaswave.config.training import Precision
+from elaswave.engines.pipeline.build import Parts, assemble
+from elaswave.engines.pipeline.layers import transforms
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout, set_streams
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.layers.messages import ActivationMessage, allocate_for_header, encode_header, pack
 from elaswave.engines.pipeline.layers.spec import LayerSpec
-from elaswave.state.numerics.flat_sums import Accumulator
-from elaswave.state.rng_resharding import Streams
+from elaswave.engines.pipeline.layers.transforms import LayerOptions, prepare_layer
 
 MICRO_BATCHES = 6
 LAYERS = 5
@@ -103,20 +104,16 @@ def empty_stage(
     source: Any = None,
     dtype: torch.dtype = torch.float32,
     checkpointing: bool = False,
-    dropout: bool = True,
-) -> Stage:
-    """A stage that holds nothing yet."""
-    streams = Streams(7)
-    return Stage(
-        layers or layers_of(),
-        source or Rows(),
-        streams,
-        make_accumulator=Accumulator,
-        set_streams=lambda module: set_streams(module, streams if dropout else None),
-        dtype=dtype,
-        targets_per_step=MICRO_BATCHES * 2 * SEQUENCE,
-        checkpointing=checkpointing,
-    )
+    compiles: bool = False,
+    member: Any = None,
+) -> Parts:
+    """The parts of a worker that holds nothing yet."""
+    precision = next(each for each in Precision if getattr(torch, each.dtype_name) is dtype)
+    training = {"seed": 7, "precision": precision, "activation_checkpointing": checkpointing, "compile": compiles}
+    config = from_mapping({"training": training, "parallelism": {"stages": 2}})
+    worker = assemble(config, layers or layers_of(), source or Rows(), member)
+    worker.loss.targets_per_step = 1 if worker.loss.is_sum else MICRO_BATCHES * 2 * SEQUENCE
+    return worker
 
 
 def units_of(layers: Layers, held: Iterable[int]) -> tuple[int, ...]:
@@ -124,19 +121,19 @@ def units_of(layers: Layers, held: Iterable[int]) -> tuple[int, ...]:
     return tuple(unit for unit, users in enumerate(layers.parameter_table.layers_by_unit) if set(users) & set(held))
 
 
-def hold(stage: Stage, held: Sequence[int], keys: Sequence[tuple[int, ...]] | None = None) -> Stage:
+def hold(worker: Parts, held: Sequence[int], keys: Sequence[tuple[int, ...]] | None = None) -> Parts:
     """Let a stage hold layers with their initial weights, as version 0; in one bucket by default."""
-    stage.hold(held, (units_of(stage.layers, held),) if keys is None else keys, 0)
-    for unit in stage.weights.buckets.units:
-        stage.weights.put(unit, stage.layers.initial_values(unit), 0)
-    stage.bind()
-    return stage
+    worker.held.hold(held, (units_of(worker.layers, held),) if keys is None else keys, 0)
+    for unit in worker.weights.buckets.units:
+        worker.weights.put(unit, worker.layers.initial_values(unit), 0)
+    worker.held.bind()
+    return worker
 
 
-def whole_stage(layers: Layers | None = None, **options: Any) -> Stage:
+def whole_stage(layers: Layers | None = None, **options: Any) -> Parts:
     """A stage that holds all layers."""
-    stage = empty_stage(layers, **options)
-    return hold(stage, range(stage.layers.num_layers))
+    worker = empty_stage(layers, **options)
+    return hold(worker, range(worker.layers.num_layers))
 
 
 def carried(message: ActivationMessage) -> ActivationMessage:
@@ -147,7 +144,7 @@ def carried(message: ActivationMessage) -> ActivationMessage:
 
 
 def compute_forward(
-    members: Mapping[int, Stage] | Sequence[Stage],
+    members: Mapping[int, Parts] | Sequence[Parts],
     way: Way,
     micro_batch: int,
     missing: tuple[tuple[int, int], ...],
@@ -156,12 +153,12 @@ def compute_forward(
     """Take a micro-batch through the segments of its way; returns its part of the loss."""
     received = ActivationMessage()
     for member, start, stop in way:
-        received = carried(members[member].forward(step, micro_batch, start, stop, received, missing))
+        received = carried(members[member].stage.forward(step, micro_batch, start, stop, received, missing))
     return received.tensors[0].item()
 
 
 def compute_backward(
-    members: Mapping[int, Stage] | Sequence[Stage],
+    members: Mapping[int, Parts] | Sequence[Parts],
     way: Way,
     micro_batch: int,
     missing: tuple[tuple[int, int], ...],
@@ -171,22 +168,22 @@ def compute_backward(
     gradients = ActivationMessage()
     for member, start, stop in reversed(way):
         if stop > missing[0][0]:
-            gradients = carried(members[member].backward_input(step, micro_batch, start, stop, gradients))
+            gradients = carried(members[member].stage.backward_input(step, micro_batch, start, stop, gradients))
 
 
 def compute_weights(
-    members: Mapping[int, Stage] | Sequence[Stage], way: Way, micro_batch: int, missing: tuple[tuple[int, int], ...]
+    members: Mapping[int, Parts] | Sequence[Parts], way: Way, micro_batch: int, missing: tuple[tuple[int, int], ...]
 ) -> None:
     """Add up the gradients of weights that are wanted."""
     for member, start, stop in way:
         if any(low < stop and high > start for low, high in missing):
-            members[member].backward_weight(micro_batch, start, stop)
+            members[member].stage.backward_weight(micro_batch, start, stop)
         else:
-            members[member].end_pass(micro_batch, start)
+            members[member].stage.end_pass(micro_batch, start)
 
 
 def compute(
-    members: Mapping[int, Stage] | Sequence[Stage],
+    members: Mapping[int, Parts] | Sequence[Parts],
     way: Way,
     micro_batch: int,
     missing: tuple[tuple[int, int], ...] | None = None,
@@ -200,15 +197,15 @@ def compute(
     return loss
 
 
-def sums_of(stages: Iterable[Stage]) -> Sums:
+def sums_of(stages: Iterable[Parts]) -> Sums:
     """By unit the gradients that the stages have added up, those set aside included."""
     found: Sums = {}
-    for stage in stages:
-        for unit in stage.weights.buckets.units:
-            place = stage.weights.buckets.of_unit(unit)
-            part = stage.gradients.sums[place.bucket].buffer[place.start : place.stop]
+    for worker in stages:
+        for unit in worker.weights.buckets.units:
+            place = worker.weights.buckets.of_unit(unit)
+            part = worker.gradients.sums[place.bucket].buffer[place.start : place.stop]
             found[unit] = found[unit] + part if unit in found else part.clone()
-        for unit, part in stage.gradients.set_aside.items():
+        for unit, part in worker.gradients.set_aside.items():
             found[unit] = found[unit] + part if unit in found else part.clone()
     return found
 
@@ -220,13 +217,15 @@ def same_sums(one: Sums, other: Sums) -> bool:
 
 
 def alone(
-    micro_batches: Iterable[int] = range(MICRO_BATCHES), step: int = 1, **options: Any
+    micro_batches: Iterable[int] = range(MICRO_BATCHES), step: int = 1, *, dropout: bool = True, **options: Any
 ) -> tuple[dict[int, float], Sums]:
     """Losses and sums of one worker that computes all layers in one segment."""
-    stage = whole_stage(**options)
-    way = [(0, 0, stage.layers.num_layers)]
-    losses = {micro_batch: compute([stage], way, micro_batch, step=step) for micro_batch in micro_batches}
-    return losses, sums_of([stage])
+    worker = whole_stage(**options)
+    for module in () if dropout else worker.held.modules.values():
+        set_streams(module, None)
+    way = [(0, 0, worker.layers.num_layers)]
+    losses = {micro_batch: compute([worker], way, micro_batch, step=step) for micro_batch in micro_batches}
+    return losses, sums_of([worker])
 
 
 class Calls(nn.Module):
@@ -253,6 +252,9 @@ class Vectors:
     def batch(self, ids: Sequence[int]) -> tuple[Any, torch.Tensor]:
         return self.inputs, self.targets
 
+    def first_batch(self) -> tuple[Any, torch.Tensor]:
+        return self.inputs, self.targets
+
 
 def squared_error(output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return (output.float() - targets).square().sum()
@@ -260,16 +262,22 @@ def squared_error(output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
 
 def first_stage(
     layers: Sequence[Any], loss: Callable[..., Any] = squared_error, *, may_be_cut: bool = True, **options: Any
-) -> Stage:
+) -> Parts:
     """A stage with all these layers for `Vectors`, at the start of a job."""
-    stage = whole_stage(Layers(layers, seed=0, loss=loss), source=Vectors(), **options)
-    stage.may_be_cut, stage.trial_step = may_be_cut, 1
-    stage.follow_script(ScriptFollower)
-    return stage
+    worker = whole_stage(Layers(layers, seed=0, loss=loss), source=Vectors(), **options)
+    worker.calls.may_be_cut, worker.trials.step = may_be_cut, 1
+    worker.follow_script()
+    return worker
 
 
-def loss_with_cuts(stage: Stage, *cuts: int, step: int = 1) -> float:
+def loss_with_cuts(worker: Parts, *cuts: int, step: int = 1) -> float:
     """The summed loss of a micro-batch, whose gradients are added to the stage's sums."""
-    way = [(0, *segment) for segment in pairwise([0, *cuts, stage.layers.num_layers])]
-    with stage.computing(step):
-        return compute([stage], way, 0, step=step) * stage.loss.targets_per_step
+    way = [(0, *segment) for segment in pairwise([0, *cuts, worker.layers.num_layers])]
+    with worker.held.computing(step):
+        return compute([worker], way, 0, step=step) * worker.loss.targets_per_step
+
+
+def split_linears(model: nn.Module) -> int:
+    """Let the backward pass of a model's plain linear modules be split; returns their number."""
+    prepare_layer(model, LayerOptions(), [transforms.split_backward])
+    return sum("forward" in vars(module) for module in model.modules())

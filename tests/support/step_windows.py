@@ -96,11 +96,11 @@ class Windows:
                 in_second_block(die)
             original(snapshot)
 
-        def roll_forward(original, member, stage, state):
+        def roll_forward(original, member, weights, state):
             self._member = member
             if self.has("rounds"):
                 stepper.step_block = rounding_differently
-            damaged = original(member, stage, state)
+            damaged = original(member, weights, state)
             if state.has_layout and self.is_due("rolled", state.shards.decided):
                 die()
             return damaged

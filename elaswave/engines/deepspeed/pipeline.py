@@ -13,7 +13,7 @@ from torch import nn
 
 from elaswave.engines.pipeline.layers.copying import copy_of
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout, use_keyed_dropouts
-from elaswave.engines.pipeline.layers.spec import LayerSpec, ModelWithTies, keep_attributes
+from elaswave.engines.pipeline.layers.spec import LayerSpec, PipelineModel, keep_attributes
 from elaswave.engines.pipeline.losses.loss import MicroBatchMean
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import migrate
@@ -22,7 +22,7 @@ LossOfMean = Callable[[Any, Any], torch.Tensor]
 """Output of the last layer and labels -> the mean loss."""
 
 
-class Pipeline(ModelWithTies):
+class Pipeline(PipelineModel):
     """The layers of a DeepSpeed `PipelineModule`, as a model for `job.pipeline` or `model.name`.
 
     Args:
@@ -34,6 +34,8 @@ class Pipeline(ModelWithTies):
 
         pipeline = job.pipeline(Pipeline([torch.nn.Linear(8, 8), torch.relu, torch.nn.Linear(8, 2)], loss_fn), dataset)
     """
+
+    can_adopt_ties = True
 
     def __init__(self, layers: Sequence[Any], loss_fn: LossOfMean) -> None:
         self._layers = list(layers)

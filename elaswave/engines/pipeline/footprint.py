@@ -9,13 +9,12 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any
 
 from elaswave.base import limits
 from elaswave.base.degrees import Degrees
 from elaswave.config import Config
 from elaswave.engines.pipeline.models.shape import shape_of
-from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, LayerMemory, weight_bytes
+from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, LayerMemory
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.status import this_worker
@@ -24,6 +23,7 @@ lazy from elaswave.engines.pipeline.layers.layers import Layers
 lazy from elaswave.engines.pipeline.models.build import build_model
 lazy from elaswave.engines.pipeline.models.huggingface import from_path
 lazy from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+lazy from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 lazy from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 lazy from elaswave.engines.pipeline.tracing import traced_layers, unused_experts
 lazy from elaswave.state.zero.schema import discover_unfused
@@ -51,7 +51,7 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
     profile = shape_of(config.model)
     experts_per_token, unused = 0, Counter[int]()
     if profile is None:
-        _, model = without_weights()
+        model = without_weights()
         profile = model.profile()
         layers = traced_layers(config, [model.skeleton(number) for number in range(model.num_layers)])
         experts_per_token, unused = unused_experts(config, model.parameter_table)
@@ -72,7 +72,6 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
     def footprint_for(degrees: Degrees) -> Footprint:
         if degrees.group_size == 1:
             return whole
-        built, model = without_weights()
         parts = []
         for number, layer in enumerate(layers):
             part = LayerMemory(*(size // degrees.tensor for size in layer))
@@ -81,17 +80,21 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
             parts.append(
                 part._replace(saved=gathered + (layer.saved - gathered) // degrees.tensor, gradients=gradients)
             )
-        return replace(whole, profile=ShardedLayers(model, built, degrees).profile(), layers=_with_loss(config, parts))
+        return replace(
+            whole,
+            profile=ShardedLayers(without_weights(), ModelParallelGroup(degrees)).profile(),
+            layers=_with_loss(config, parts),
+        )
 
     return footprint_for
 
 
-def _without_weights(config: Config) -> tuple[object, Any]:
-    """Return a config's model and its `Layers`; no weights are made or downloaded."""
+def _without_weights(config: Config) -> Layers:
+    """Return the layers of a config's model; no weights are made or downloaded."""
     seed = config.training.seed
     is_pretrained = config.model.name == "transformers" and not config.model.adapter_rank
     built = from_path(config.model, has_weights=False) if is_pretrained else build_model(config.model, seed)
-    return built, Layers(built, seed=seed)
+    return Layers(built, seed=seed)
 
 
 def check_size(config: Config, *, is_on_cpu: bool) -> None:
@@ -171,7 +174,7 @@ def _optimizer_sizes(config: Config) -> tuple[int, int]:
 def _with_loss(config: Config, layers: list[LayerMemory]) -> tuple[LayerMemory, ...]:
     """Return the layers' memory needs, with the logits and their gradients added to the last layer."""
     *others, head = layers
-    logits = head.output * FLOAT_BYTES // weight_bytes(config)
+    logits = head.output * FLOAT_BYTES // config.training.precision.itemsize
     return *others, head._replace(saved=head.saved + logits, scratch=max(head.scratch, LOSS_GRADIENTS * logits))
 
 
@@ -179,9 +182,9 @@ def _transformer_layers(config: Config) -> list[LayerMemory]:
     """Estimate by formula the memory that each layer of a built-in transformer needs for one micro-batch."""
     model = config.model
     tokens = config.training.micro_batch_size * model.sequence_length
-    row = model.width * weight_bytes(config)
+    row = model.width * config.training.precision.itemsize
     hidden = tokens * row
-    logits = tokens * model.vocabulary * weight_bytes(config)
+    logits = tokens * model.vocabulary * config.training.precision.itemsize
     embedding = LayerMemory(output=hidden, gradients=(model.vocabulary + model.sequence_length) * row)
     # A block's scratch memory is the size of its largest matrix, (4 * width, width).
     block = LayerMemory(saved=BLOCK_ACTIVATIONS * hidden, output=hidden, scratch=4 * model.width * row)

@@ -87,7 +87,7 @@ class LaterData:
         sample_schedule = model.batches.sample_schedule
         model.batches.sample_schedule = schedule_samples(sample_schedule.config, first.tasks, sample_schedule.origin)
         model.evaluate_on(first.held_out)
-        model.open_tasks = self.catch_up
+        self._engine.data.later = self
         self.catch_up()
         self._lines.clear()
 
@@ -107,7 +107,7 @@ class LaterData:
             if (opened := self._await_all(self._opening())) is None:
                 return False
             self._adopt(opened)
-            self._engine.open_step.begin(self._engine.stage)  # restart the step's timer
+            self._engine.open_step.begin()  # restart the step's timer
         if member.index == 0:
             self._tell()
         self._lines.clear()

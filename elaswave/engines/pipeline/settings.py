@@ -1,12 +1,25 @@
-"""What a model needs of the checkpoint that its run resumes, before the job has begun."""
+"""Gives a pipeline's settings their final values. Each of these is decided in one function, as soon as it can be:
+
+what follows from `model.path` and the data    `data.completion.complete`    before the worker joins
+what a rival's policy needs                    `adopt_policy`                with the model
+training.clip_norm                             `adopt_script_optimizer`      with the optimizer
+training.steps, in a length of tokens          `adopt_length`                with the first data position
+training.denormals                             `core.denormals`              with the first state
+"""
 
 import contextlib
 
-from elaswave.config import Config
+import torch
+
+from elaswave.config import Config, Numerics
+from elaswave.core.member import Member
+from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.errors import ConfigError
-from elaswave.run.run_folder import current_run_folder
+from elaswave.launch.worker.arrival import is_late, starts_as_main
+from elaswave.run.run_folder import current_run_folder, write_config
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import Manifest, read_manifest
+from elaswave.state.numerics import attention
 
 
 def resumed_manifest(config: Config) -> Manifest | None:
@@ -20,3 +33,32 @@ def resumed_manifest(config: Config) -> Manifest | None:
         origin = next((path for path in checkpoints if resume != folders.AUTO or folders.fits(path, config)), None)
         return None if origin is None else read_manifest(origin)
     return None
+
+
+def adopt_policy(member: Member) -> None:
+    member.set_config(POLICIES[member.config.planner.policy].config(member.config))
+
+
+def adopt_script_optimizer(member: Member) -> None:
+    """Clip no gradients unless the user has asked for that, as the default is for the optimizers of configs."""
+    if "clip_norm" not in member.config.training.model_fields_set:
+        unclipped = member.config.training.model_copy(update={"clip_norm": 0.0})
+        member.set_config(member.config.model_copy(update={"training": unclipped}))
+
+
+def adopt_length(member: Member, last_step: int) -> None:
+    """End the training with this step, and tell the run's folder."""
+    if last_step != member.config.training.steps:
+        member.set_length(last_step)
+        if member.run_folder is not None and member.index == 0:
+            with contextlib.suppress(OSError):  # a full disk must not end the training
+                write_config(member.run_folder, member.config.model_dump(mode="json"))
+
+
+def choose_attention(config: Config, on_device: torch.device) -> str:
+    """Activate the deterministic attention with which the training began, or the fastest one; return its name."""
+    if config.training.numerics is Numerics.FAST:
+        return ""
+    manifest = resumed_manifest(config)
+    stored = None if manifest is None else manifest.attention
+    return attention.choose(on_device, stored, warns=starts_as_main() or is_late())

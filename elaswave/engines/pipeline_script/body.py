@@ -26,7 +26,6 @@ from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_progress, wait_alone
 from elaswave.core.wrong_results import note_left_out
 from elaswave.engines.pipeline.engine import PipelineEngine
-from elaswave.engines.pipeline.execution.following import ScriptFollower
 from elaswave.engines.pipeline.handles.attempt import Attempt
 from elaswave.engines.pipeline.handles.model import ModelHandle
 from elaswave.engines.pipeline_script import trainings
@@ -106,9 +105,9 @@ class ScriptEnd(LoopBody):
         return self._engine.model_handle
 
     def begin(self) -> None:
-        self._model.stage.follow_script(ScriptFollower)
+        self._engine.parts.follow_script()
         self._requests = Requests(self._engine)
-        self._weights = ScriptWeights(self._engine, self._requests.entries)
+        self._weights = ScriptWeights(self._engine, self._model, self._requests.entries)
         self._model.set_watch(self._weights)
 
     def make_attempt(self) -> Attempt:
@@ -181,7 +180,7 @@ class ScriptBody(ScriptEnd):
 
     def begin(self) -> None:
         super().begin()
-        layers = chain.from_iterable(self._engine.stage.layers.script_modules.originals.values())
+        layers = chain.from_iterable(self._engine.parts.layers.script_modules.originals.values())
         self._variables = Variables(self._member, [*self._given, *layers])
 
     def _note(self, **progress: Any) -> None:
@@ -382,7 +381,7 @@ class ScriptBody(ScriptEnd):
         message = None
         if world.rank == source:
             main_values = variables.of_main.state(), self._earlier_of_main
-            of_step = member.loss, self._engine.stage.loss.state(), self._weights.writes.state()
+            of_step = member.loss, self._engine.parts.loss.state(), self._weights.writes.state()
             message = variables.points_up_to(last_point), *main_values, self._held_attempts(), *of_step
         points, of_main, earlier_of_main, attempts, loss, loss_gradients, writes = states.broadcast(
             world, message, source
@@ -393,7 +392,7 @@ class ScriptBody(ScriptEnd):
         variables.pass_on(world, source, newcomers, [(step, place) for step, place in points] if newcomers else [])
         if world.rank in newcomers:
             variables.of_main.load(_main_values_for(of_main, progress))
-            self._engine.stage.loss.load(loss_gradients)
+            self._engine.parts.loss.load(loss_gradients)
             self._earlier_of_main = earlier_of_main
             self._note(done=progress.done)
             is_past_loop = not (self._is_main and progress.met < member.step)
@@ -467,7 +466,7 @@ class ScriptBody(ScriptEnd):
                 "loss": self._member.loss,
                 "of_main": for_checkpoint(of_main),
             }
-            state["loss_gradients"] = self._engine.stage.loss.state()
+            state["loss_gradients"] = self._engine.parts.loss.state()
             return {VARIABLES_FILE: saved_values.saver(state)}
         return {VARIABLES_FILE: saved_values.saver(None)}
 
@@ -483,7 +482,7 @@ class ScriptBody(ScriptEnd):
             self._variables.restore(state["snapshots"], tells=world.rank == 0)
             self._variables.of_main.load(state["of_main"])
             member.set_loss(state["loss"])
-            self._engine.stage.loss.load(state.get("loss_gradients", ()))
+            self._engine.parts.loss.load(state.get("loss_gradients", ()))
             step -= (step, Place.END) not in self._variables
         else:
             self._variables.take((step, Place.END))
@@ -552,7 +551,7 @@ class ScriptBody(ScriptEnd):
         """Recover from the main worker's failure after the loop, and end the training with the next one."""
         member = self._member
         # The script may have loaded other weights by now, and the training's end gives it the trained ones again.
-        parameters = self._engine.stage.layers.script_modules.parameters()
+        parameters = self._engine.parts.layers.script_modules.parameters()
         weights = [(weight, weight.data, weight.detach().clone()) for weight in parameters]
         member.set_finished(False)
         ending.leave_loop(member, has_lost_member=True)

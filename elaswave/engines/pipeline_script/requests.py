@@ -33,7 +33,7 @@ class Requests:
 
     def __init__(self, engine: PipelineEngine) -> None:
         self._engine = engine
-        layers = engine.stage.layers
+        layers = engine.parts.layers
         by_name = grouped((entry.name, entry) for entry in layers.parameter_table.parameters)
         self._wholes = layers.whole.parameter_table.parameters
         self.entries = [by_name[whole.name] for whole in self._wholes]

@@ -67,8 +67,8 @@ class Variables:
         """Take the baseline, when the loop begins; `given` are the script's objects that the job works with."""
         assert isinstance(member.engine, PipelineEngine)
         self._member = member
-        self._batches = member.engine.model_handle.batches
-        layers = member.engine.stage.layers
+        self._batches = member.engine.parts.batches
+        layers = member.engine.parts.layers
         given = [*given, layers.whole.loss_sum, layers.modes]
         models = [thing for thing in given if isinstance(thing, nn.Module)]
         optimizers = [thing for thing in given if isinstance(thing, Optimizer)]
@@ -77,7 +77,7 @@ class Variables:
         self._of_job = of_job = {*map(id, (*given, *parts))}
         trained = layers.script_modules.parameters()  # those of a loss may be plain tensors
         self._weights = [*{part: None for part in parts if isinstance(part, nn.Parameter)} | dict.fromkeys(trained)]
-        absent = member.engine.stage.script_parameters.nan.untyped_storage()  # which can't be read
+        absent = member.engine.parts.held.script_parameters.nan.untyped_storage()  # which can't be read
         self._script_roots = script_roots = roots_of_script()
         stack.LOOP_INSPECTION.check()
         self._counters = [*filter(_counts_attempts, live_instances(enumerate))]

@@ -22,6 +22,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.device import CPU
 from elaswave.base.patches import Patch
 from elaswave.engines.pipeline.engine import PipelineEngine
+from elaswave.engines.pipeline.handles.model import ModelHandle
 from elaswave.engines.pipeline.layers.script_parameters import SAVED
 from elaswave.engines.pipeline_script.freezing import CONSTANT, Freezing
 from elaswave.engines.pipeline_script.writes import Entries, PendingWrites, digest_in_state
@@ -113,13 +114,13 @@ class ScriptWeights:
         is_running: the script's own code runs, and not the job's.
     """
 
-    def __init__(self, engine: PipelineEngine, entries: Sequence[Entries]) -> None:
+    def __init__(self, engine: PipelineEngine, model: ModelHandle, entries: Sequence[Entries]) -> None:
         """Find the parameters, when the loop begins; `entries` are those of each weight in the sharded state."""
         STORAGE_INTERNALS.check()
         self._engine = engine
         self._member = engine.member
         self._entries = entries
-        self._nan = engine.stage.script_parameters.nan
+        self._nan = engine.parts.held.script_parameters.nan
         # Nothing can be fetched while the job's code runs, and torch's constructors don't ask a tensor's class.
         torch._C._set_storage_data_ptr_access_error_msg(self._nan.untyped_storage()._cdata, UNNOTICED)
         self._weights = [Weight(entry.name, index, []) for index, (entry, *_) in enumerate(entries)]
@@ -131,15 +132,15 @@ class ScriptWeights:
         self._num_fetches = 0
         self._refusal: ConfigError | None = None
         self.is_running = False
-        stage = engine.stage
-        for parameter, index in stage.script_parameters.indexed():
+        script_parameters = engine.parts.held.script_parameters
+        for parameter, index in script_parameters.indexed():
             self._watch(parameter, self._weights[index])
         self._find_earlier_sharing()
-        constants = stage.script_parameters.constants()
+        constants = script_parameters.constants()
         for parameter, name in constants.items():
             self._watch(parameter, Weight(name, None, []))
         self.writes = PendingWrites(engine, entries)
-        self._freezing = Freezing(engine, [weight.parameters for weight in self._weights], constants)
+        self._freezing = Freezing(model, [weight.parameters for weight in self._weights], constants)
 
     def _watch(self, parameter: nn.Parameter, weight: Weight) -> None:
         plain = type(parameter)
@@ -162,7 +163,7 @@ class ScriptWeights:
     def _find_earlier_sharing(self) -> None:
         """Leave the memory of a parameter to the tensors of the script that share it, and train a copy."""
         of_script = [weight for weight in self._weights if weight.parameters]
-        initial_values = self._engine.stage.layers.script_modules.initial_values
+        initial_values = self._engine.parts.layers.script_modules.initial_values
         memories = [initial_values(weight.parameters[0]) for weight in of_script]
         for weight, memory, is_shared in zip(of_script, memories, _are_shared(memories, 2), strict=True):
             if is_shared:
@@ -262,11 +263,11 @@ class ScriptWeights:
         """Return a weight's present values if this worker has all their bits."""
         if (written := self.writes.present.get(index)) is not None:
             return written.values
-        stage = self._engine.stage
+        parts = self._engine.parts
         unit = self._entries[index][0].unit
-        is_whole = stage.weights.dtype is torch.float32 and stage.layers.mates.size == 1
-        is_committed = stage.weights.versions.get(unit) == self._member.step and unit not in stage.weights.changes
-        return stage.weights.parameter(index) if is_whole and is_committed else None
+        is_whole = parts.weights.dtype is torch.float32 and parts.group.size == 1
+        is_committed = parts.weights.versions.get(unit) == self._member.step and unit not in parts.weights.changes
+        return parts.weights.parameter(index) if is_whole and is_committed else None
 
     def fetch_all(self) -> None:
         """Get all weights that this worker lacks, in one request."""

@@ -107,7 +107,7 @@ class PendingWrites:
 
     def give_to_layers(self) -> None:
         """Let the layers of this worker compute the open step with the written values."""
-        stage = self._engine.stage
+        held = self._engine.parts.held
         step = self._member.step
         writes = Writes(self.present)
         for index in self._in_layers.get(step, Writes()).keys() - writes.keys():  # of an attempt that was cut short
@@ -115,9 +115,9 @@ class PendingWrites:
             writes[index] = Written(self._entries[index], committed, 0)
         self._in_layers = {step: self.present}
         for unit, parts in grouped((entry.unit, (entry.start, part)) for entry, part in writes.parts()).items():
-            if unit in stage.weights.versions:
-                stage.weights.overwrite(unit, parts)
-        stage.bind()
+            if unit in held.weights.versions:
+                held.weights.overwrite(unit, parts)
+        held.bind()
 
     # -- between workers ----------------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from torch import nn
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.fsdp.held_tensors import storage_key_of
 from elaswave.engines.sharded.master_weights import showing_masters
+from elaswave.state.checkpoint import migrate
 from elaswave.state.placeholders import is_sharded
 
 STATE_HOOKS = Patch(
@@ -25,7 +26,6 @@ STATE_HOOKS = Patch(
 )
 
 HOOK_ATTRIBUTES = ("_state_dict_hooks", "_load_state_dict_pre_hooks")
-WITHOUT_HOOKS_FLAG = "is_without_hooks"  # attribute of such a state; older checkpoints have what the hooks have made
 
 
 class ModuleStates:
@@ -63,7 +63,7 @@ class ModuleStates:
         with self.hooks_hidden(stateful), showing_masters([stateful]), torch.no_grad():
             state = stateful.state_dict(keep_vars=True) if has_default_state_dict else stateful.state_dict()
         if self._modules_with_hidden_hooks.get(stateful):
-            setattr(state, WITHOUT_HOOKS_FLAG, True)
+            vars(state)["is_without_hooks"] = True
         return state
 
     @contextmanager
@@ -72,7 +72,7 @@ class ModuleStates:
 
         Hooks that were hidden when the state was taken are hidden again.
         """
-        hooked = [module] if getattr(state, WITHOUT_HOOKS_FLAG, False) else []
+        hooked = [module] if migrate.is_without_hooks(state) else []
         with self.hooks_hidden(*hooked), showing_masters([module], are_written=True):
             yield
 

@@ -319,14 +319,14 @@ class _Training:
         that back.
         """
         engine = self.engine
-        stage = self.model.stage
+        held = self.model.parts.held
         first_step = self.job.step + 1
-        layers_before = stage.held_layers
-        half = stage.layers.num_layers // STAGES
+        layers_before = held.numbers
+        half = held.layers.num_layers // STAGES
         # With `shifted`, the first half of the layers costs so much more that the planner moves one to stage 2.
-        stage.layers.set_costs([(half + 0.5) / (half - 1) if shifted else 1.0] * half + [1.0] * half)
+        held.layers.set_costs([(half + 0.5) / (half - 1) if shifted else 1.0] * half + [1.0] * half)
         rearrange(engine.member, "other costs of layers")
-        if stage.held_layers == layers_before:
+        if held.numbers == layers_before:
             raise BenchError("no layer has moved")
         resumed = time.monotonic()
         waited_s = engine.migration.waited_s

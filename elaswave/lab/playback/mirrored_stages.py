@@ -113,8 +113,8 @@ def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) ->
 
 def _share_evenly(group: ModelParallelGroup, original: Callable[..., Any], rows: int, table: torch.Tensor) -> Any:
     """Record the read of a group's counts, and return the sizes for perfectly balanced routers of so many rows each."""
-    group.interrupt = None  # the recorded device has only zeros
-    sizes = original(group, table)
+    with group.alone():  # the recorded device has only zeros
+        sizes = original(group, table)
     return ([rows // group.size] * group.size,) * 2 if table.is_meta else sizes
 
 

@@ -225,15 +225,12 @@ def of_training(parent: Path, number: int) -> Path:
     return parent / f"training-{number + 1}" if number else parent
 
 
-def _list_of_training(parent: Path, number: int) -> list[Path]:
+def _checkpoints_of_training(parent: Path, number: int) -> list[Path]:
     """Return the checkpoints of a training, oldest first; none if the training before it was repeated since."""
     checkpoints = list_checkpoints(of_training(parent, number))
-    if not number:
-        return checkpoints
-    before = list_checkpoints(of_training(parent, number - 1))
-    if not checkpoints or run_order(run_of(before[-1]) if before else "") > run_order(run_of(checkpoints[-1])):
-        return []
-    return checkpoints
+    before = list_checkpoints(of_training(parent, number - 1)) if number and checkpoints else []
+    is_stale = bool(before) and run_order(run_of(before[-1])) > run_order(run_of(checkpoints[-1]))
+    return [] if is_stale else checkpoints
 
 
 DamageCheck = Callable[[Path], str]
@@ -388,7 +385,9 @@ def find_resumable(
         number: which of the script's trainings resumes, from 0; it counts only with `checkpoint.folder`.
     """
     if config.checkpoint.folder:
-        newest = _newest_undamaged(reversed(_list_of_training(parse_path(config.checkpoint.folder), number)), damage)
+        newest = _newest_undamaged(
+            reversed(_checkpoints_of_training(parse_path(config.checkpoint.folder), number)), damage
+        )
         return None if newest is None else _checked(newest, config, differs)
     if run_folder is None:
         raise ConfigError(RESUME_SETTING, AUTO, "this job has no run folder; name the place in checkpoint.folder")

@@ -15,7 +15,7 @@ import json
 import pickle
 import re
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from itertools import accumulate, pairwise
 from pathlib import Path
@@ -26,6 +26,7 @@ lazy import torch
 lazy from torch import nn
 
 from elaswave.config import FILE_SOURCES, LOOP_MODEL_NAME, elasticity, layers, schema, settings_in, training
+from elaswave.run.events import Kind
 lazy from elaswave.state import rng_resharding, states
 
 REVISION_KEY = "rules"  # in a manifest, a loop's state, and a position
@@ -216,6 +217,29 @@ def shares_only_tied_attributes(names: Collection[str]) -> bool:
     return any(re.match(r"tied_modules\..*@\d+\.", name) for name in names)
 
 
+# -- events, and states of optimizers and modules --------------------------------------------------------------
+
+
+def with_corrected_times(events: Iterable[Stored]) -> Iterator[Stored]:
+    """Yield the events of a process with correct times, also if an earlier release has let a fault shift them."""
+    ahead_s = 0.0
+    for event in events:
+        yield {**event, "t": event["t"] - ahead_s} if ahead_s else event
+        if event["kind"] == Kind.FAULT and "ahead_s" in event:
+            ahead_s = event["ahead_s"]
+
+
+def add_later_options(optimizer: Any) -> None:
+    """Give the loaded groups of an optimizer the options that it has got since they were stored."""
+    for group in optimizer.param_groups:
+        group.update(optimizer.defaults | group)
+
+
+def is_without_hooks(state: object) -> bool:
+    """Return whether a sharded module's state was taken without its hooks; an older one has what these have made."""
+    return getattr(state, "is_without_hooks", False)
+
+
 # -- names of modules and classes ------------------------------------------------------------------------------
 
 MOVED: Mapping[str, str] = {
@@ -224,8 +248,14 @@ MOVED: Mapping[str, str] = {
     "elaswave.data": "elaswave.engines.pipeline.data",
     "elaswave.dvfs": "elaswave.engines.pipeline.dvfs",
     "elaswave.engines.layers": "elaswave.engines.pipeline",
-    "elaswave.engines.layers.pipeline": "elaswave.engines.pipeline.execution",
-    "elaswave.engines.layers.pipeline.mirror": "elaswave.engines.pipeline.execution.script_parameters",
+    "elaswave.engines.layers.pipeline": "elaswave.engines.pipeline.layers",
+    "elaswave.engines.layers.pipeline.mirror": "elaswave.engines.pipeline.layers.script_parameters",
+    "elaswave.engines.pipeline.execution.embeddings": "elaswave.engines.pipeline.layers.embeddings",
+    "elaswave.engines.pipeline.execution.experts": "elaswave.engines.pipeline.layers.experts",
+    "elaswave.engines.pipeline.execution.script_parameters": "elaswave.engines.pipeline.layers.script_parameters",
+    "elaswave.engines.pipeline.execution.unknown": "elaswave.engines.pipeline.layers.unknown",
+    "elaswave.engines.pipeline.execution.loss": "elaswave.engines.pipeline.losses.loss",
+    "elaswave.engines.pipeline.models.transformer": "elaswave.engines.pipeline.models.gpt",
     "elaswave.events": "elaswave.run.events",
     "elaswave.lab.bench.accelerator_parts": "elaswave.lab.bench.parts.accelerator_checks",
     "elaswave.lab.bench.forked": "elaswave.lab.bench.harness.forked",
@@ -238,7 +268,7 @@ MOVED: Mapping[str, str] = {
     "elaswave.launch.unedited.frameworks": "elaswave.integrations.unedited.frameworks",
     "elaswave.models": "elaswave.engines.pipeline.models",
     "elaswave.models.binary": "elaswave.lab.images",
-    "elaswave.models.dropout": "elaswave.engines.pipeline.models.transformer",
+    "elaswave.models.dropout": "elaswave.engines.pipeline.layers.dropout",
     "elaswave.models.mixer": "elaswave.lab.images",
     "elaswave.models.perceptron": "elaswave.lab.images",
     "elaswave.monitor": "elaswave.reports",
@@ -257,7 +287,7 @@ MOVED: Mapping[str, str] = {
 def new_name(name: str) -> str:
     """Return the present name of a module or class, which may have moved, alone or with its package."""
     old = max((package for package in MOVED if f"{name}.".startswith(f"{package}.")), key=len, default="")
-    return MOVED.get(old, "") + name.removeprefix(old)
+    return new_name(MOVED[old] + name.removeprefix(old)) if old else name
 
 
 class Unpickler(pickle.Unpickler):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from support import pretended
+from support.configured import train
 from support.scripts import grouped_script
 from support.training import (
     HELD_S,
@@ -32,7 +33,6 @@ from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
 from elaswave.state.checkpoint.export import export, export_universal, read_parameters, settings_of
 from elaswave.state.checkpoint.manifests import read_manifest
-from elaswave.train import train
 
 STEPS = 12
 CONFIG = TINY.format(steps=STEPS) + '[[optimizer.groups]]\nnames = ["*.attend.*"]\nlr = 2e-3\n'

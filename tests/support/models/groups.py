@@ -1,4 +1,4 @@
-"""Plays the positions of a group in threads, and compares their loss and gradients with those of plain torch."""
+"""Plays the ranks of a group in threads, and compares their loss and gradients with those of plain torch."""
 
 import copy
 import tempfile
@@ -15,12 +15,14 @@ from elaswave.base.degrees import Degrees
 from elaswave.engines.pipeline.layers import boundary
 from elaswave.engines.pipeline.layers.dropout import set_streams
 from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.layers.transforms import LayerOptions, prepare_layer
 from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.engines.pipeline.models.stored_weights import find_weight_files
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
-from elaswave.engines.pipeline.parallel.trial import in_lockstep
+from elaswave.engines.pipeline.parallel.trial import Lockstep
 from elaswave.errors import ConfigError
 from elaswave.state import weight_shards
 from elaswave.state.rng_resharding import Streams
@@ -32,31 +34,36 @@ CUT, REFUSED, UNTRIED = "cut", "refused in any pipeline", "untried"
 
 
 def weights_of(layers: Layers) -> Named:
-    """The initial weights of all positions, by their names in checkpoints."""
+    """The initial weights of all ranks, by their names in checkpoints."""
     table = layers.parameter_table
     flat = torch.cat([layers.initial_values(unit) for unit in range(len(table.layers_by_unit))])
     return {weight.stored_name: flat[weight.start : weight.stop].view(weight.shape) for weight in table.parameters}
 
 
+def prepared(layers: Layers, number: int, dtype: torch.dtype) -> nn.Module:
+    options = LayerOptions(dtype=dtype, sharder=layers.sharder(number))
+    return prepare_layer(layers.build_for_computation(number, dtype), options)
+
+
 class Group:
-    """The layers of all positions, with their initial weights; one whole copy without groups.
+    """The layers of all ranks, with their initial weights; one whole copy without groups.
 
     Attributes:
-        boundaries: the first tensor that each layer of position 0 has returned last.
+        boundaries: the first tensor that each layer of rank 0 has returned last.
     """
 
     def __init__(self, model: Any, degrees: Degrees, *, loss: Any = None, dtype: torch.dtype = torch.float32) -> None:
         whole = Layers(model, seed=0, loss=loss)
-        size = degrees.group_size
-        self.positions: list[Any] = [ShardedLayers(whole, model, degrees) if size > 1 else whole for _ in range(size)]
-        self.weights = weights_of(self.positions[0])
+        self._lockstep = Lockstep(degrees)
+        self.ranks: list[Any] = [ShardedLayers(whole, x) if x.size > 1 else whole for x in self._lockstep.groups]
+        self.weights = weights_of(self.ranks[0])
         self.boundaries: dict[int, torch.Tensor] = {}
         self.stacks: list[list[nn.Module]] = []
         self._degrees = degrees
         self._uses: list[tuple[str, nn.Parameter]] = []
-        for position, layers in enumerate(self.positions):
-            layers.enter(position)
-            self.stacks.append([layers.build_for_computation(number, dtype) for number in range(layers.num_layers)])
+        for rank, layers in enumerate(self.ranks):
+            layers.enter(rank)
+            self.stacks.append([prepared(layers, number, dtype) for number in range(layers.num_layers)])
             for number, layer in enumerate(self.stacks[-1]):
                 for name, index in layers.parameter_table.of_layer(number):
                     stored_name = layers.parameter_table.parameters[index].stored_name
@@ -67,13 +74,13 @@ class Group:
     def run(self, batches: Sequence[Batch], *, recomputes: bool = False) -> tuple[float, Named]:
         """The sum of the losses of one round of micro-batches, and its whole gradients."""
 
-        def train(position: int) -> float:
-            layers = self.positions[position]
-            micro_batch = self._degrees.micro_batch_at(position, 0)
+        def train(rank: int) -> float:
+            layers = self.ranks[rank]
+            micro_batch = self._degrees.micro_batch_at(rank, 0)
             x, targets = batches[micro_batch]
             streams = Streams(0)
             streams.select(1, [micro_batch * len(targets) + row for row in range(len(targets))])
-            for number, layer in enumerate(self.stacks[position]):
+            for number, layer in enumerate(self.stacks[rank]):
                 set_streams(layer, streams)
                 call = (streams.call_layer, layer, x)
                 x = (
@@ -83,11 +90,11 @@ class Group:
                 )
                 crossed = boundary.cross(x, str(number), may_be_cut=True)
                 x = crossed.value()
-                if position == 0:
+                if rank == 0:
                     self.boundaries[number] = crossed.tensors[0]
             loss = layers.loss_sum(x, targets)
-            layers.mates.share_of(loss).backward()
-            return loss.item() * layers.mates.counts_samples
+            self._lockstep.groups[rank].share_of(loss).backward()
+            return loss.item() * self._lockstep.groups[rank].counts_samples
 
         loss = sum(self.together(train))
         sums = {name: torch.zeros_like(weight) for name, weight in self.weights.items()}
@@ -98,7 +105,7 @@ class Group:
         return loss, weight_shards.joined(sums)
 
     def together(self, work: Callable[[int], Any]) -> list[Any]:
-        return in_lockstep([layers.mates for layers in self.positions], work)
+        return self._lockstep.run(work)
 
 
 def stock_gradients(stock: Any, batches: Sequence[Batch]) -> tuple[float, Named]:
@@ -123,7 +130,7 @@ def assert_alike(result: tuple[float, Named], expected: tuple[float, Named], tol
 
 
 def token_batches(count: int, vocabulary: int, shape: tuple[int, int] = (3, 7)) -> list[Batch]:
-    """Micro-batches whose tokens no two positions divide evenly, with a label that is ignored."""
+    """Micro-batches whose tokens no two ranks divide evenly, with a label that is ignored."""
     tokens = torch.randint(vocabulary, (count, *shape), generator=torch.Generator().manual_seed(1))
     return [(rows, shifted(rows.index_fill(1, torch.tensor(shape[1] // 2 - 1), -100))) for rows in tokens]
 
@@ -171,7 +178,7 @@ def verdicts_of_groups(kind: str, parent: Path) -> tuple[str, str]:
 def _verdict(model: LoadedLM, stock: Any, degrees: Degrees) -> str:
     try:
         group = Group(model, degrees)
-        group.positions[0].compare_with_whole(None)
+        group.ranks[0].compare_with_whole(None)
     except ConfigError as error:
         return error.remedy.removeprefix(f"{type(stock).__name__} ").partition(";")[0]
     batches = token_batches(degrees.round_size, 30)
@@ -181,7 +188,7 @@ def _verdict(model: LoadedLM, stock: Any, degrees: Degrees) -> str:
 
 def _assert_last_experts_of_one_worker(model: CausalLM) -> None:
     whole = Layers(model, seed=0)
-    sharded = ShardedLayers(whole, model, Degrees(expert=2))
+    sharded = ShardedLayers(whole, ModelParallelGroup(Degrees(expert=2)))
     last = sharded.parameter_table.parameters[-1]
     if last.part is not None:  # some kinds have no experts by default
         unit = last.uses[0][0]

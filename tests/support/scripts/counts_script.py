@@ -87,11 +87,11 @@ def move_layer(job, *, is_outward: bool, blocks: bool) -> None:
     member = job.member
     elasticity = member.config.elasticity.model_copy(update={"background_migration": not blocks})
     member.config = member.config.model_copy(update={"elasticity": elasticity})
-    stage = pipeline_of(job).stage
-    held_layers = stage.held_layers
-    stage.layers.set_costs([2.5, 2.5, 1.0, 1.0] if is_outward else [1.0] * LAYERS)
+    held = pipeline_of(job).parts.held
+    held_layers = held.numbers
+    held.layers.set_costs([2.5, 2.5, 1.0, 1.0] if is_outward else [1.0] * LAYERS)
     rearrange(member, "other costs of layers")
-    assert stage.held_layers != held_layers, "no layer has moved"
+    assert held.numbers != held_layers, "no layer has moved"
 
 
 def build_deepspeed(settings: dict):

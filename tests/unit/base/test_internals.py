@@ -32,7 +32,7 @@ CHECKED_FOR = {
     "launch/restarts/agent/": "torchrun",
     **dict.fromkeys(("script/data/streams", "script/data/sharded_stream"), "datasets"),
     **dict.fromkeys(("engines/pipeline/", "state/zero/imitation"), "pipeline"),
-    **dict.fromkeys(("engines/pipeline/models/", "engines/pipeline/pretrained"), "models"),
+    "engines/pipeline/models/": "models",
     "engines/sharded/": "fsdp",
     **dict.fromkeys(("engines/deepspeed/", "integrations/deepspeed/"), "deepspeed"),
     "integrations/interface/launched": "accelerate",
@@ -61,7 +61,6 @@ NOT_RELIED_ON = {
     # of elaswave's own objects
     "integrations/ewc_trainer.py": "_given_job",
     "control/service/node.py": "_index _has_left",
-    "engines/pipeline/shards/weights.py": "_memory _allocate _aligns _units",
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
     "engines/sharded/training.py": "_weight",
     "engines/sharded/gradients/loss_weighting.py": "_weight",

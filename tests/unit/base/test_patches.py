@@ -30,7 +30,7 @@ PARTS = {
     "engines/pipeline/layers/copying.py": "pipeline-internals",
     "engines/pipeline/layers/trial_pass.py": "pipeline-internals",
     "engines/pipeline/optimizer/scheduler_state.py": "pipeline-internals",
-    "engines/pipeline/handles/grad_scaler.py": "pipeline-internals",
+    "engines/pipeline/handles/attempt.py": "pipeline-internals",
     "engines/pipeline_script/variables.py": "loop-inspection",
     "engines/sharded/fsdp/held_tensors.py": "fsdp-resharding",
     "engines/sharded/fsdp/meshes.py": "fsdp-resharding",

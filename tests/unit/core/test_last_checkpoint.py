@@ -16,6 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.checkpoint_parts import check_whole, part_of, slot
+from support.configured import train
 from support.events import CONFIG, MadeUpRun, Memory
 from support.set_clock import SetClock
 from support.training import TINY
@@ -31,7 +32,6 @@ from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders, kept_file, progress, tensors
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import read_manifest
-from elaswave.train import train
 
 RUN = "20260101-000000-a"
 MEMBER = SimpleNamespace(step=3, training_index=0, client=SimpleNamespace(newest_view=SimpleNamespace(lineage="job")))

@@ -46,15 +46,15 @@ def test_a_pipeline_module_runs_unchanged():
 
 
 def test_a_tied_module_is_shared_whole_with_the_same_bits_wherever_it_is_cut():
-    def stage():
+    def worker():
         blocks = [pipe.TiedLayerSpec("block", nn.Linear, 8, 8) for _ in range(3)]
         return whole_stage(layers_of(Pipeline([specs()[0], *blocks, specs()[-1]], mean_loss)))
 
-    alone = stage()
+    alone = worker()
     expected = compute([alone], [(0, 0, 5)], 0)
     assert [name for name in alone.layers.parameter_table.shapes() if "@" in name] == []
     for cut in range(1, 5):
-        two = [stage(), stage()]
+        two = [worker(), worker()]
         assert compute(two, [(0, 0, cut), (1, cut, 5)], 0) == expected
         assert same_sums(sums_of([alone]), sums_of(two))
 

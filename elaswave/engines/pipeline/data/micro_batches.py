@@ -8,7 +8,7 @@ import torch
 
 from elaswave.config import Config
 from elaswave.engines.pipeline.data.dataset import Dataset, tasks_in
-from elaswave.engines.pipeline.data.microbatch import SampleIds
+from elaswave.engines.pipeline.data.microbatch import SampleIds, in_dataset
 from elaswave.engines.pipeline.data.read_ahead import Read, ReadAhead
 from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
 from elaswave.engines.pipeline.data.torch_dataset import CollatedDataset, SeededLoading, SeedSample
@@ -56,7 +56,7 @@ class MicroBatches:
         """Return a number proportional to the time that these samples take to compute; by default their count."""
         if self._work_of is None:
             return float(len(ids))
-        return self.ahead.take(self._total_work, getattr(ids, "in_dataset", None) or ids)
+        return self.ahead.take(self._total_work, in_dataset(ids))
 
     def _total_work(self, ids: Sequence[int]) -> float:
         assert self._work_of is not None
@@ -93,8 +93,11 @@ class MicroBatches:
     def batch(self, ids: Sequence[int]) -> Batch:
         """Return the inputs and targets of these samples; the last batch is cached."""
         if self._last_batch is None or not _same_samples(self._last_batch[0], ids):
-            self._last_batch = (ids, self.ahead.take(self._load, getattr(ids, "in_dataset", None) or ids))
+            self._last_batch = (ids, self.ahead.take(self._load, in_dataset(ids)))
         return self._last_batch[1]
+
+    def first_batch(self) -> Batch:
+        return self.batch(self.ids(1, 0))
 
     def _load(self, ids: Sequence[int]) -> Batch:
         return self._loading.load(ids, partial(self._make_batch, ids))

@@ -4,7 +4,7 @@ Each epoch has a keyed permutation: a Feistel network over the next power of fou
 range (Black and Rogaway, https://doi.org/10.1007/3-540-45760-7_9).
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Self
 
 from elaswave.base.splitmix import mix
@@ -33,6 +33,11 @@ class SampleIds(tuple[int, ...]):
     def key(self, position: int) -> int:
         """Return the seed for random draws of the sample at a position in the micro-batch."""
         return mix(mix(self.seed) ^ (self.first + position))
+
+
+def in_dataset(ids: Sequence[int]) -> Sequence[int]:
+    """Return some samples by their indices in the data set, as messages name them."""
+    return getattr(ids, "in_dataset", None) or ids
 
 
 def shuffled_index(seed: int, position: int, num_samples: int) -> int:

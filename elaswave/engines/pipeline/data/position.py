@@ -35,7 +35,7 @@ def resumed_schedule(
     present = {part.identity: part for part in parts}
     stored = {source.identity for source in position.sources}
     by_name = grouped((part.name, part) for part in parts if part.identity not in stored)
-    # A migrated position may lack the identities. It lists the parts of all tasks, and the settings tell what has changed.
+    # A migrated position may lack the identities. It lists the parts of all tasks; the settings tell the changes.
     is_by_position = has_data and not any(stored)
     of_data = [text for text in changed if text.startswith("data.")]
     keeps_samples = bool(of_data) and all(text.startswith(CHOOSE_SOURCES) for text in of_data)

@@ -22,15 +22,19 @@ import torch
 from torch import nn
 
 from elaswave.base.user_code import name_of
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
+from elaswave.engines.pipeline.execution.held_layers import HeldLayers
+from elaswave.engines.pipeline.execution.layer_calls import LayerCalls
+from elaswave.engines.pipeline.execution.trials import Trials
 from elaswave.engines.pipeline.layers.attributes import DEPTH_MAX, HOOKS, OF_EVERY_MODULE, SIMPLE
 from elaswave.engines.pipeline.layers.code_variables import variables_of
 from elaswave.engines.pipeline.layers.contents import MISSING, Contents, Path, Slot, is_jobs_own, readable, table_of
 from elaswave.engines.pipeline.layers.copying import bound_to, is_shared
 from elaswave.engines.pipeline.layers.module_copies import digest_of_tensor, digest_of_text
+from elaswave.engines.pipeline.layers.spec import ShellLayer
 from elaswave.engines.pipeline.layers.trial_pass import passed_aside
 from elaswave.engines.pipeline.layers.unknown import Unknown
-from elaswave.engines.pipeline.models.cutting import ModuleLayer
+from elaswave.engines.pipeline.losses.loss import Loss
 from elaswave.errors import ConfigError
 
 Gather = Callable[[Any], list[Any]]  # a JSON value from every worker
@@ -43,11 +47,16 @@ DIFFERS = (
 
 
 class ScriptFollower:
-    """Keeps a stage's copies equal to the script's modules."""
+    """Keeps the held copies equal to the script's modules."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, held: HeldLayers, calls: LayerCalls, trials: Trials, loss: Loss, source: MicroBatches) -> None:
         """Note the script's objects as they are when its loop begins."""
-        self._stage = stage
+        self._held = held
+        self._layers = held.layers
+        self._calls = calls
+        self._trials = trials
+        self._loss = loss
+        self._source = source
         self._seen = self.look()  # what the copies are equal to
         self._copies: dict[int, Contents] = {}  # by layer, what it doesn't share
         self._changed: dict[Path, str] = {}  # each slot that the script has ever changed, with a digest of its value
@@ -64,7 +73,7 @@ class ScriptFollower:
 
     def look(self) -> Contents:
         """Return the present contents of the script's objects, and of the variables that their code names."""
-        contents = Contents(self._stage.layers.given())
+        contents = Contents(self._layers.given())
         contents.add(variables_of([*contents.things.values()]), lambda variable: variable)
         return contents
 
@@ -79,8 +88,8 @@ class ScriptFollower:
         return partial(_call_in_place_of, pairs, layer) if has_own_forward else layer
 
     def note_copy(self, number: int, layer: nn.Module) -> None:
-        root = layer.shell if isinstance(layer, ModuleLayer) else layer
-        if number in self._stage.layers.script_modules.modules:
+        root = layer.shell if isinstance(layer, ShellLayer) else layer
+        if number in self._layers.script_modules.modules:
             self._copies[number] = Contents({"": root}, skipped=self._seen.things)
         else:
             self._copies[number] = Contents({})
@@ -148,12 +157,11 @@ class ScriptFollower:
 
     def _follow(self) -> None:
         """Give the copies what the script has changed since the last look."""
-        stage = self._stage
         changes = self._seen.changes()
         if not changes:
             return
         again, other_parts, written = set[int](), set[int](), set[int]()
-        script_layers = stage.layers.script_modules.modules
+        script_layers = self._layers.script_modules.modules
         # The script may have emptied a cache that its own module has never filled.
         for path, before in (dict.fromkeys(self._caches, MISSING) | changes).items():
             slot = self._seen.slot(path)
@@ -162,27 +170,28 @@ class ScriptFollower:
                 self._notes.add(path)
                 self._partial.add(path)
             elif path == MODES:
-                again |= set(range(stage.layers.num_layers)) - script_layers.keys()
+                again |= set(range(self._layers.num_layers)) - script_layers.keys()
             elif path[0] == ":loss":
-                stage.loss.set_device(stage.device)
+                self._loss.set_device(self._held.device)
             elif path in changes and self._changes_parts(path, before):
-                other_parts |= {*self._layers_with(path), *stage.layers.list_again()}
+                other_parts |= {*self._layers_with(path), *self._layers.list_again()}
             elif ":" not in path[0]:
                 again |= self._pass_on(path, before)
                 written |= self._copies_of(self._owner_of(path)[0]).keys()
         has_other_modes = any(path[-1] == "training" for path in changes)
         for number in script_layers if has_other_modes else other_parts:
-            stage.layers.check_again(number, has_other_parts=number in other_parts)
+            self._layers.check_again(number, has_other_parts=number in other_parts)
         if other_parts:
-            stage.layers.check_parts_again(stage.first_inputs())
+            self._layers.check_parts_again(self._source.first_batch()[0])
         self._seen = self.look()
         self._changed |= dict.fromkeys(changes, "")
         self._changed |= {path: self._describe(path) for path in changes}
         self._digest = None
-        stage.copy_again(other_parts, has_other_parts=True)
-        stage.copy_again(again - other_parts)
+        self._held.copy_again(other_parts, has_other_parts=True)
+        self._held.copy_again(again - other_parts)
         written -= again | other_parts
-        stage.note_changes(written)
+        self._calls.seeded.observe_again()
+        self._held.note_changes(written)
         for number in written:
             self._note_copy_again(number)
 
@@ -197,7 +206,7 @@ class ScriptFollower:
     def _layers_with(self, path: Path) -> list[int]:
         """Return the script's layers that have the module on a path; all of them, if it lies between the layers."""
         owner, _ = self._owner_of(path)
-        originals = self._stage.layers.script_modules.originals
+        originals = self._layers.script_modules.originals
         inside = [n for n, modules in originals.items() if any(owner is x for top in modules for x in top.modules())]
         return inside or ([] if ":" in path[0] else [*originals])
 
@@ -259,27 +268,25 @@ class ScriptFollower:
 
     def _classify(self, writers: Mapping[Path, Collection[int]]) -> None:
         """Tell notes from caches among newly written slots; raise ConfigError for other state."""
-        stage = self._stage
         read = set[Path]()
         slots = {(path, False): [*self._slots_in_copies(path).values()] for path in writers}
         slots |= {(path, True): [*filter(None, [self._seen.slot(path)])] for path in writers}
-        for segment in stage.last_segments():
-            readers = stage.readers(segment, slots)
+        for segment in self._held.last_segments.values():
+            readers = self._trials.readers(segment, slots)
             for number, (path, reads_script) in readers:
                 values = {id(slot.read()) for side in (False, True) for slot in slots[path, side]}
                 is_one_object = not writers[path] and len(values) == 1
                 if not is_one_object and (bool(writers[path]) if reads_script else number not in writers[path]):
                     raise ConfigError("model", self._name_of_reader(number), passed_aside(path))
                 read.add(path)
-            if readers and self._step != stage.trial_step:
-                stage.try_pass(segment)
+            if readers and self._step != self._trials.step:
+                self._trials.try_pass(segment)
         self._caches |= read
         self._notes |= writers.keys() - read
         self._digest = None
 
     def _name_of_reader(self, number: int) -> str:
-        layers = self._stage.layers
-        return f"layer {layers.names[number]}" + " or the loss" * (number == layers.num_layers - 1)
+        return f"layer {self._layers.names[number]}" + " or the loss" * (number == self._layers.num_layers - 1)
 
     @contextmanager
     def revealed(self) -> Generator[None]:
@@ -313,7 +320,7 @@ class ScriptFollower:
     # -- all workers -------------------------------------------------------------------------------------------
 
     def _describe(self, path: Path) -> str:
-        slot = self._seen.slot(path) if path[1:] else Slot(self._stage.layers.given(), path[0])
+        slot = self._seen.slot(path) if path[1:] else Slot(self._layers.given(), path[0])
         apart = self._changed.keys() | self._notes | self._caches
         return digest_of_text(_text_of(slot.read() if slot else MISSING, path, apart, DEPTH_MAX + 1))
 
@@ -363,7 +370,6 @@ class ScriptFollower:
 
     def _first_problem(self, differing: set[Path], changed_here: set[Path]) -> tuple[str, str] | None:
         """Return the subject and reason of an error, if this worker's layers need a value that workers differ in."""
-        stage = self._stage
         for path in sorted(differing):
             # Hooks and modules can be tried only by a worker that has them.
             is_code = path[-1] in HOOKS and not self._slots_in_copies(path) and path in changed_here
@@ -371,8 +377,8 @@ class ScriptFollower:
                 return readable(path), DIFFERS
         paths = sorted(differing | (self._notes - self._tried))
         slots = {x: [*filter(None, [self._seen.slot(x)]), *self._slots_in_copies(x).values()] for x in paths}
-        for segment in stage.last_segments() if slots else ():
-            for number, path in stage.readers(segment, slots):
+        for segment in self._held.last_segments.values() if slots else ():
+            for number, path in self._trials.readers(segment, slots):
                 return (
                     (readable(path), DIFFERS)
                     if path in differing

@@ -35,7 +35,7 @@ class Attempt:
         if self._engine.refusal is not None:
             raise self._engine.refusal
         begin_attempt(self._engine.member)
-        self._engine.open_step.begin(self._engine.stage)
+        self._engine.open_step.begin()
         return self
 
     def __exit__(

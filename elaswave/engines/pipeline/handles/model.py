@@ -5,7 +5,7 @@ inside it, such as `0.weight`. A tied weight appears in its first layer only.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Protocol, Self, cast
 
@@ -14,23 +14,20 @@ from torch import nn
 from torch.utils.data import Dataset as Source
 
 from elaswave.base.ranges import count, intersect
-from elaswave.config import Config
+from elaswave.core.member import Member
 from elaswave.core.wrong_results import note_left_out
-from elaswave.engines.pipeline.build import build_stage
+from elaswave.engines.pipeline.build import build_parts
 from elaswave.engines.pipeline.data.dataset import Dataset
 from elaswave.engines.pipeline.data.micro_batches import MicroBatches
-from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule
 from elaswave.engines.pipeline.data.torch_dataset import Collate, as_indexed_dataset
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles.gradient_stand_ins import GradientStandIns
 from elaswave.engines.pipeline.layers.script_parameters import ELSEWHERE, TOO_LATE, EvaluationModel
-from elaswave.engines.pipeline.layers.spec import LossSum, ModelWithTies
-from elaswave.engines.pipeline.models.build import PretrainedModel
-from elaswave.engines.pipeline.models.cutting import CutLM, is_of_transformers
+from elaswave.engines.pipeline.layers.spec import LossSum, PipelineModel, as_pipeline_model
+from elaswave.engines.pipeline.models.libraries import is_of_transformers
 from elaswave.engines.pipeline.settings import resumed_manifest
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch.worker.arrival import starts_as_main
-from elaswave.run.run_folder import write_config
 from elaswave.run.telling import tell_warning
 from elaswave.state.zero.schema import MASTER
 lazy from elaswave.engines.pipeline.data.token_collator import token_collator
@@ -39,16 +36,13 @@ lazy from elaswave.engines.pipeline.layers.contents import Contents
 lazy from elaswave.engines.pipeline.models.loaded import LoadedLM
 
 
-def _prepare(model: object, config: Config) -> list[str]:
-    """Fit a model to the training that it resumes, check it against the stages, and return the warnings."""
-    warnings = []
-    manifest = resumed_manifest(config) if isinstance(model, ModelWithTies) else None
-    if isinstance(model, ModelWithTies) and manifest and (wrong := model.adopt_ties(manifest.whole_shapes)):
+def _fit_to_run(model: PipelineModel, member: Member) -> None:
+    """Fit a model to the training that it resumes, and check it against the stages."""
+    manifest = resumed_manifest(member.config) if model.can_adopt_ties else None
+    if manifest and (wrong := model.adopt_ties(manifest.whole_shapes)):
         note_left_out(wrong)
-    inner = model.model if isinstance(model, PretrainedModel) else model
-    if isinstance(inner, CutLM) and (warning := inner.check_stages(config.parallelism)):
-        warnings.append(warning)
-    return warnings
+    if (warning := model.architecture.check_stages(member.config.parallelism)) and starts_as_main():
+        tell_warning(member.recorder, warning)
 
 
 class WeightWatch(Protocol):
@@ -94,31 +88,27 @@ class ModelHandle:
         collate: Collate | None = None,
         script_seed: int | None = None,
     ) -> None:
-        """Build the stage for a model and its data set; `Job.pipeline` describes the arguments.
+        """Build the parts for a model and its data set; `Job.pipeline` describes the arguments.
 
         `script_seed` replaces a `training.seed` that was not given, in a new training whose lowest rank this is.
         """
         member = engine.member
         training = engine.member.config.training
-        self.description: Mapping[str, Any] = {}  # for checkpoints, see `LoadedLM.description`
         self._given = model
         if is_of_transformers(model):
             model = LoadedLM(model, checks_loss=loss is None)
             collate = token_collator(model, dataset, collate)
-            self.description = model.description()
-        for warning in _prepare(model, member.config):
-            if starts_as_main():
-                tell_warning(member.recorder, warning)
+        _fit_to_run(as_pipeline_model(model), member)
         samples = as_indexed_dataset(dataset, training.train_batch_size, training.seed, collate)
         member.set_data_identity(samples.identity())
         self._engine = engine
         self.batches = MicroBatches(member.config, samples)
         self._loss = loss
-        self._build_stage = partial(build_stage, member.config, model, self.batches, loss)
-        self.stage = self._build_stage()
+        self._build_parts = partial(build_parts, member.config, model, self.batches, loss, member=member)
+        self.parts = self._engine.parts = self._build_parts()
         self.script_seed = None if "seed" in training.model_fields_set else script_seed
         if self.script_seed is not None:  # for a script that looks at the initial weights
-            self.stage.layers.whole.weights_seed = self.script_seed
+            self.parts.layers.whole.weights_seed = self.script_seed
         self.hands_back = True
         self.watch: WeightWatch | None = None
         self._final: tuple[int, list[torch.Tensor]] | None = None  # the last step, and all weights after it
@@ -127,38 +117,26 @@ class ModelHandle:
         self._is_dismissed = False
         self._evaluation: Evaluation | None = None
         self.stand_ins = GradientStandIns()
-        self.open_tasks: Callable[[int], None] = lambda count: None  # see `LaterData.catch_up`
         engine.model = self
 
     def adopt_loss(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """Add a layer for the parameters of the loss that these optimizers have, and for the model's that it uses."""
-        batch = None if self._loss is None else self.batches.batch(self.batches.ids(1, 0))
-        if (loss_layer := self.stage.loss.layer_for(optimizers, batch)) is None:
+        batch = None if self._loss is None else self.batches.first_batch()
+        if (loss_layer := self.parts.loss.layer_for(optimizers, batch)) is None:
             return
-        before = self.stage.layers.whole
-        self.stage = self._build_stage(loss_layer)
+        before = self.parts.layers.whole
+        self.parts = self._engine.parts = self._build_parts(loss_layer)
         self._evaluation_model = None
-        self.stage.layers.whole.weights_seed = before.weights_seed
+        self.parts.layers.whole.weights_seed = before.weights_seed
         loaded = before.script_modules.loaded_weights
-        self.stage.layers.load({before.parameter_table.parameters[n].name: loaded[n] for n in loaded}, strict=False)
-
-    def follow(self, sample_schedule: SampleSchedule) -> None:
-        """Train these samples from now on. With a length in tokens, that decides the last step."""
-        member = self._engine.member
-        self.batches.sample_schedule = sample_schedule
-        self.stage.set_seed(sample_schedule.seed)
-        if sample_schedule.last_step != member.config.training.steps:
-            member.set_length(sample_schedule.last_step)
-            if member.run_folder is not None and member.index == 0:
-                with suppress(OSError):  # a full disk must not end the training
-                    write_config(member.run_folder, member.config.model_dump(mode="json"))
+        self.parts.layers.load({before.parameter_table.parameters[n].name: loaded[n] for n in loaded}, strict=False)
 
     def evaluate_on(self, sets: Mapping[str, Dataset]) -> None:
         self._evaluation = Evaluation(self._engine, sets) if sets else None
 
     @property
     def losses(self) -> dict[int, float]:
-        return self.stage.gradients.losses
+        return self.parts.gradients.losses
 
     def forward_backward(self, micro_batches: Sequence[int]) -> float:
         """Compute this worker's part of the attempt's micro-batches, and accumulate the gradients.
@@ -177,19 +155,19 @@ class ModelHandle:
             return 0.0
         if tuple(micro_batches) != step.micro_batches:
             raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {step.micro_batches}")
-        is_called_by_script = self.watch is not None and self.watch.is_running  # and not again within the step
+        is_called_by_script = self.watch is not None and self.watch.is_running
         with self.paused():
             self.stand_ins.withdraw()
             if member.has_committed_step:
-                self.stage.layers.script_modules.forget_initial()
-            self.stage.script_parameters.share_hooks()
+                self.parts.layers.script_modules.forget_initial()
+            self.parts.held.script_parameters.share_hooks()
             if self.watch is not None and is_called_by_script:
                 self.watch.give_to_layers()
-            self.stage.drop_passes()
+            self.parts.stage.drop_passes()
             if self._evaluation is not None and self._evaluation.run_if_due():
-                step.begin(self.stage)  # restart the step's timer after the evaluation
+                step.begin()  # restart the step's timer after the evaluation
             engine.compute()
-            self.stand_ins.show([*self.stage.script_parameters.parameters(), *self.stage.loss.own_parameters()])
+            self.stand_ins.show([*self.parts.held.script_parameters.parameters(), *self.parts.loss.own_parameters()])
             if self._evaluation_model is not None:
                 self.stand_ins.show(self._evaluation_model.parameters.values())
         return sum(self.losses.values())
@@ -209,13 +187,13 @@ class ModelHandle:
             self._evaluation.run_if_due()  # usually the next step does this, but there is none
         if not self.hands_back:
             return
-        stage = self.stage
+        parts = self.parts
         values = self._all_weights()
         if self.watch is not None:
             values = self.watch.final(values)
-        if stage.layers.script_modules.modules:
-            stage.hand_back(values.__getitem__)
-        for parameter, index in stage.script_parameters.indexed():
+        if parts.layers.script_modules.modules:
+            parts.held.hand_back(values.__getitem__)
+        for parameter, index in parts.held.script_parameters.indexed():
             values[index] = parameter  # another tensor would count as one that the script keeps, in a later training
         self._final = self._engine.member.step, values
         if self._evaluation_model is not None:
@@ -224,7 +202,7 @@ class ModelHandle:
     def dismiss(self) -> None:
         """Make access to the weights raise an error that says that the job ended before this worker could take part."""
         self._is_dismissed = True
-        self.stage.script_parameters.dismiss()
+        self.parts.held.script_parameters.dismiss()
 
     # -- the interface of a module -----------------------------------------------------------------------------
 
@@ -239,12 +217,12 @@ class ModelHandle:
         engine = self._engine
         member = engine.member
         plan = engine.plan
-        weights = self.stage.weights
-        wholes = self.stage.layers.whole.parameter_table.parameters
-        all_hold_everything = all(len(layers) == self.stage.layers.num_layers for layers in plan.layers)
+        weights = self.parts.weights
+        wholes = self.parts.layers.whole.parameter_table.parameters
+        all_hold_everything = all(len(layers) == self.parts.layers.num_layers for layers in plan.layers)
         if all_hold_everything and plan.degrees.group_size == 1 and weights.dtype is torch.float32:
             held = [cast(torch.Tensor, weights.parameter(index)) for index in range(len(wholes))]
-            return [*map(torch.clone, held)] if self.stage.layers.script_modules.modules else held
+            return [*map(torch.clone, held)] if self.parts.layers.script_modules.modules else held
         engine.migration.await_shard()  # a recovery moves parts of the state in the background
         layout = engine.shards.layout
         shard_weights = engine.shards.optimizer.state(member.step).tensors[MASTER]
@@ -252,7 +230,7 @@ class ModelHandle:
         values = [torch.empty(weight.shape, dtype=torch.float32) for weight in wholes]
         by_name = {weight.name: value for weight, value in zip(wholes, values, strict=True)}
         all_ranges = [layout.ranges(shard) for shard in range(layout.num_shards)]
-        for weight in self.stage.layers.parameter_table.parameters:
+        for weight in self.parts.layers.parameter_table.parameters:
             target = by_name[weight.name] if weight.part is None else weight.part.view_in(by_name[weight.name])
             value = target.contiguous()
             parts = [intersect(ranges, [(weight.start, weight.stop)]) for ranges in all_ranges]
@@ -266,16 +244,16 @@ class ModelHandle:
         """Return a function from a parameter's index in the whole model's table to its present value."""
         if self._is_dismissed:
             raise Dismissed(TOO_LATE)
-        stage = self.stage
+        parts = self.parts
         step = self._engine.member.step
-        layers = stage.layers.whole
+        layers = parts.layers.whole
         parameters = layers.parameter_table.parameters
         if self.watch is not None and self.watch.is_running:
             return self.watch.values
         if (final := self._final) is not None and final[0] == step:
             return lambda index: final[1][index].detach()
-        if stage.has_all_weights(step):
-            return lambda index: cast(torch.Tensor, stage.weights.parameter(index))
+        if parts.held.has_all_weights(step):
+            return lambda index: cast(torch.Tensor, parts.weights.parameter(index))
         if self._engine.state.has_layout:
             raise ConfigError("model", f"step {step}", ELSEWHERE)
         flat = torch.cat([layers.initial_values(unit) for unit in range(len(layers.parameter_table.layers_by_unit))])
@@ -283,14 +261,14 @@ class ModelHandle:
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return copies of all weights, and of the buffers of the script's modules, by their names in checkpoints."""
-        layers = self.stage.layers.whole
+        layers = self.parts.layers.whole
         buffers = layers.script_modules.persistent_buffers()
         return self.copies_of_weights(slice(None)) | {name: buffer.clone() for name, buffer in buffers.items()}
 
     def copies_of_weights(self, share: slice) -> dict[str, torch.Tensor]:
         """Return copies of a share of all weights, by their names in checkpoints."""
         value_of = self._value_lookup()
-        names = [*enumerate(self.stage.layers.whole.parameter_table.shapes())]
+        names = [*enumerate(self.parts.layers.whole.parameter_table.shapes())]
         return {name: value_of(index).clone() for index, name in names[share]}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor], strict: bool = True) -> None:
@@ -298,12 +276,12 @@ class ModelHandle:
         if self._engine.state.has_layout:
             why = "the job has begun; copy the values into the model's parameters, or resume from a checkpoint"
             raise ConfigError("model", "load_state_dict", why)
-        self.stage.layers.load(state, strict=strict)
+        self.parts.layers.load(state, strict=strict)
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
         """Return an iterator over every weight once, with its name in checkpoints."""
         evaluation_model = self._bound_evaluation_model()
-        table = self.stage.layers.whole.parameter_table
+        table = self.parts.layers.whole.parameter_table
         return (
             (parameter.name, evaluation_model.parameters[index]) for index, parameter in enumerate(table.parameters)
         )
@@ -320,8 +298,8 @@ class ModelHandle:
         values = self._value_lookup()
         if self._evaluation_model is None or self._evaluated is None or self._evaluated.changes():
             with self.paused():
-                self._evaluated = Contents(self.stage.layers.given())
-                model = EvaluationModel(self.stage.layers.whole, self.stage.script_parameters.__contains__)
+                self._evaluated = Contents(self.parts.layers.given())
+                model = EvaluationModel(self.parts.layers.whole, self.parts.held.script_parameters.__contains__)
                 self._evaluation_model = model
                 if self.watch is not None:
                     self.watch.watch_handle(model.own_parameters)
@@ -335,7 +313,7 @@ class ModelHandle:
         """Set the mode in which steps compute, as a module's `train` does; a call of this handle always evaluates."""
         if isinstance(self._given, nn.Module):
             self._given.train(mode)
-        self.stage.layers.train(mode)
+        self.parts.layers.train(mode)
         return self
 
     def zero_grad(self, set_to_none: bool = True) -> None:

@@ -18,7 +18,7 @@ from elaswave.engines.pipeline.optimizer.groups import configured_groups
 from elaswave.engines.pipeline.optimizer.makers import ConfiguredOptimizer, check_squares
 from elaswave.engines.pipeline.optimizer.scheduled_options import STEPS_KEPT, ScheduledOptions
 from elaswave.engines.pipeline.optimizer.schedules import WarmupCosine, is_scheduler, schedule_for_script_optimizer
-from elaswave.engines.pipeline.settings import resumed_manifest
+from elaswave.engines.pipeline.settings import adopt_script_optimizer, resumed_manifest
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.state.zero import schema
 from elaswave.state.zero.optimizer import ShardedOptimizer
@@ -60,7 +60,7 @@ class OptimizerHandle:
         schedule: Any = None,
     ) -> None:
         """Derive the update rule from optimizers and their schedules; `Job.shard` describes the arguments."""
-        if engine.optimizer is not None and engine.optimizer.model is model:
+        if isinstance(engine.optimizer, OptimizerHandle) and engine.optimizer.model is model:
             why = "give all optimizers in one call, as a list: job.shard([muon, adamw], model)"
             raise ConfigError("job.shard", "a second call", why)
         self._engine = engine
@@ -70,19 +70,18 @@ class OptimizerHandle:
         given = _given_optimizers(make, schedule)
         model.stand_ins.given_optimizers = [optimizer for optimizer, _ in given]
         model.adopt_loss([optimizer for optimizer, _ in given])
-        table = model.stage.layers.parameter_table
+        table = model.parts.layers.parameter_table
         config = engine.member.config
-        if not isinstance(make, ConfiguredOptimizer) and "clip_norm" not in config.training.model_fields_set:
-            unclipped = config.training.model_copy(update={"clip_norm": 0.0})  # the default is for configs
-            engine.member.set_config(config.model_copy(update={"training": unclipped}))
         is_configured = isinstance(make, ConfiguredOptimizer)
+        if not is_configured:
+            adopt_script_optimizer(engine.member)
         takes_rates = is_configured or not schedule or any(its_schedule is None for _, its_schedule in given)
         has_part = {Reader.PIPELINE: True, Reader.OPTIMIZER: is_configured, Reader.GROUPS: groups is None and not given}
         has_part |= dict.fromkeys(config.optimizer.rate_readers, takes_rates)
         engine.readers = frozenset(reader for reader, is_there in has_part.items() if is_there)
         if given and groups is not None:
             raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
-        self.of_script = None if is_configured else ScriptOptimizers(engine, self._rule, self.schedules)
+        self.of_script = None if is_configured else ScriptOptimizers(engine, model, self._rule, self.schedules)
         if self.of_script is not None and given:
             self.rule = self.of_script.adopt(given)
         else:
@@ -104,7 +103,6 @@ class OptimizerHandle:
                 why = "the optimizer squares each sample's gradient, of which a group has only parts; leave these out"
                 raise ConfigError("parallelism", str(degrees), why)
             check_squares(config)
-            model.stage.enable_squares(self.measures, config.training.train_batch_size)
         self._settings = self._describe_settings()
         engine.optimizer = self
 
@@ -125,7 +123,7 @@ class OptimizerHandle:
         if elementwise is not make and member.starts_as_main:  # a fused optimizer was replaced
             log.info("the optimizer runs with fused=False, as fused kernels round by an element's place in its shard")
         if state_schema is None or whole is not None:
-            parameters = self.model.stage.layers.parameter_table.parameters
+            parameters = self.model.parts.layers.parameter_table.parameters
             return rule_by_group(make, groups, parameters, options_for, whole or ())
         options = options_for(elementwise, groups, state_schema)
         return UpdateRule(make=elementwise, groups=groups, schema=state_schema, options=options)
@@ -217,7 +215,7 @@ class OptimizerHandle:
             if self.of_script is not None:
                 self.options_digest = self.of_script.take_options()
             finish_step(self._engine.member)
-            self.model.stage.loss.give_gradients(self._engine.member.step)
+            self.model.parts.loss.give_gradients(self._engine.member.step)
             if self.of_script is not None:
                 self.of_script.state.show_counters()
 

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from elaswave.base.grouping import grouped
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles.attempt import Attempt
+from elaswave.engines.pipeline.handles.model import ModelHandle
 from elaswave.engines.pipeline.handles.script_options import ScriptOptions, scheduler_copier
 from elaswave.engines.pipeline.handles.script_state import ScriptState
 from elaswave.engines.pipeline.optimizer.scheduled_options import ScheduledOptions
@@ -42,9 +43,12 @@ class ScriptOptimizers:
 
     state: ScriptState
 
-    def __init__(self, engine: PipelineEngine, find_rule: FindRule, schedules: Sequence[ScheduledOptions]) -> None:
+    def __init__(
+        self, engine: PipelineEngine, model: ModelHandle, find_rule: FindRule, schedules: Sequence[ScheduledOptions]
+    ) -> None:
         """`find_rule` tries an optimizer out, and adds its schedule to `schedules` if it has one."""
         self._engine = engine
+        self._model = model
         self._find_rule = find_rule
         self._schedules = schedules
         self._options = list[ScriptOptions]()
@@ -56,14 +60,14 @@ class ScriptOptimizers:
         """Return the rule that steps as these optimizers do, each of which comes with its schedule."""
         names = [self._names_in(optimizer) for optimizer, _ in given]
         rules = [self._rule_of(*each, its, len(given) > 1) for each, its in zip(given, names, strict=True)]
-        rule = combined(rules, self._engine.stage.layers.parameter_table.parameters) if len(rules) > 1 else rules[0]
+        rule = combined(rules, self._engine.parts.layers.parameter_table.parameters) if len(rules) > 1 else rules[0]
         all_names = {parameter: name for its in names for parameter, name in its.items()}
         self.state = ScriptState(self._engine, rule, [optimizer for optimizer, _ in given], all_names)
         return rule
 
     def _script_parameters(self) -> Iterator[tuple[nn.Parameter, int]]:
         """Yield the parameters of the script's modules that are weights of the job, each with its index."""
-        layers = self._engine.stage.layers.whole
+        layers = self._engine.parts.layers.whole
         for number, module in layers.script_modules.modules.items():
             given = dict(module.named_parameters())
             yield from (
@@ -72,7 +76,7 @@ class ScriptOptimizers:
 
     def _names_in(self, optimizer: Optimizer) -> dict[Any, str]:
         """Return the name of the weight that each parameter of an optimizer is, if any; ConfigError for a stranger."""
-        layers = self._engine.stage.layers.whole
+        layers = self._engine.parts.layers.whole
         table = layers.parameter_table
         index_of = {id(parameter): index for parameter, index in self._script_parameters()}
         parameters = [
@@ -84,7 +88,7 @@ class ScriptOptimizers:
         parameters = [(number, parameter) for number, parameter in parameters if id(parameter) not in constants]
         # the optimizer may be of the handle's parameters
         if any(id(parameter) not in index_of for _, parameter in parameters):
-            index_of |= {id(each): index for index, each in enumerate(self._engine.model_handle.parameters())}
+            index_of |= {id(each): index for index, each in enumerate(self._model.parameters())}
         for number, parameter in parameters:
             if id(parameter) not in index_of:
                 problem = f"group {number} has a parameter of shape {tuple(parameter.shape)} that the model lacks"
@@ -103,7 +107,7 @@ class ScriptOptimizers:
             for group in optimizer.param_groups
         ]
         numbers = {name: number for number, of_group in enumerate(places) for name in of_group}
-        stored = self._engine.stage.layers.parameter_table.parameters  # with groups of workers, these are weight shards
+        stored = self._engine.parts.layers.parameter_table.parameters  # with groups of workers, these are weight shards
         # A frozen weight is in its group, as it may be unfrozen; it is not among those that identify the group.
         trained = {name: numbers[name] for each, name in names.items() if each.requires_grad} or numbers
         groups = replace(
@@ -124,7 +128,7 @@ class ScriptOptimizers:
 
     def adopt_made(self, rule: UpdateRule) -> UpdateRule:
         """Return the rule of the script's function, with the options of an optimizer that has no real parameters."""
-        layers = self._engine.stage.layers
+        layers = self._engine.parts.layers
         wholes = layers.whole.parameter_table.parameters
         stored = layers.parameter_table.parameters
         numbers = {weight.name: rule.groups.number_of((weight.start, weight.stop)) for weight in stored}

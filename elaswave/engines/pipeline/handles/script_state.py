@@ -63,7 +63,7 @@ class ScriptState:
         self._rule = rule
         self._optimizers = optimizers
         self._names = names
-        layers = engine.stage.layers
+        layers = engine.parts.layers
         self._indices = {weight.name: index for index, weight in enumerate(layers.whole.parameter_table.parameters)}
         self._weight_shards = grouped((weight.name, weight) for weight in layers.parameter_table.parameters)
         self._kept = state_names(rule)

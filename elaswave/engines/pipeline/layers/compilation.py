@@ -24,7 +24,6 @@ from elaswave.base.patches import Patch
 from elaswave.core.liveness import SHAPES_MAX
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout
 from elaswave.engines.pipeline.layers.modules import tensors_in
-from elaswave.engines.pipeline.models.cutting import ModuleLayer
 from elaswave.errors import ConfigError
 
 COMPILED_LAYERS = Patch(
@@ -83,18 +82,14 @@ class LayerCompiler:
             "suppress_errors": False,
         }
 
-    def compile(self, name: str, layer: nn.Module) -> bool:
-        """Let a layer's `forward` compile at its first call; return false for a layer that stays as it is."""
-        block = layer.own_block if isinstance(layer, ModuleLayer) else layer
-        if block is None:
-            return False
+    def wrapper_for(self, name: str, block: nn.Module) -> Callable[..., Any]:
+        """Return what calls the `forward` of the layer `name`, which is `block`, compiled."""
         for part in block.modules():
             if isinstance(part, KeyedDropout):
                 part.is_compiled = True
-        block.forward = partial(self._forward, name, block.forward, set())
-        return True
+        return partial(self._forward, name, set())
 
-    def _forward(self, name: str, forward: Callable[..., Any], shapes: set[object], /, *args: Any, **named: Any) -> Any:
+    def _forward(self, name: str, shapes: set[object], forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
         """Call the `forward` of the layer `name` compiled; `shapes` has those of its inputs in training so far."""
         if torch.is_grad_enabled():
             shapes.add(tuple(tensor.shape for tensor in tensors_in(args)))

@@ -19,8 +19,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.engines.pipeline.layers.attributes import HOOKS, MODULE_TABLES, SIMPLE
 from elaswave.engines.pipeline.layers.contents import ORIGIN
 from elaswave.engines.pipeline.layers.module_copies import ABSENT
-from elaswave.engines.pipeline.layers.spec import FROZEN
-from elaswave.engines.pipeline.models.cutting import ModuleLayer
+from elaswave.engines.pipeline.layers.spec import FROZEN, ShellLayer
 from elaswave.errors import ConfigError
 
 NOT_COPIED = (*SIMPLE, type, ModuleType, FunctionType, BuiltinFunctionType, FrameType)
@@ -34,7 +33,7 @@ def copy_of(module: nn.Module, replace: Callable[[nn.Parameter], nn.Parameter], 
         for name, buffer in part.named_buffers(recurse=False):
             if shares_buffers or name in vars(part).get(FROZEN, ()):
                 memo[id(buffer)] = buffer if shares_buffers else buffer.data
-    originals = [*module.modules(), *(module.around if isinstance(module, ModuleLayer) else ())]
+    originals = [*module.modules(), *(module.around if isinstance(module, ShellLayer) else ())]
     copied = copy.deepcopy(module, memo)
     note_origins(memo)
     for original in originals:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 from torch import nn
@@ -12,6 +13,7 @@ from elaswave.state.zero.parameter_table import ParameterTable
 NoteRows = Callable[[nn.Parameter, torch.Tensor], None]
 """A callback that gets a parameter, and the rows that a micro-batch has renormalised, (rows,) bool."""
 
+PROTECTED = "_elaswave_protected"  # attribute of a layer whose `forward` computes with copies
 OPEN_CALLS = "_elaswave_limited"  # attribute of a script's module while it is being called
 
 
@@ -53,7 +55,7 @@ def _limit_of_parameter(module: nn.Module) -> NormLimit | None:
     return None if module._parameters.get("weight") is None else limit_of(module)
 
 
-def _limited_weights(layer: nn.Module) -> set[int]:
+def limited_weights(layer: nn.Module) -> set[int]:
     """Return the ids of the weights of a layer's embeddings that have a `max_norm`."""
     return {id(module._parameters["weight"]) for module in layer.modules() if _limit_of_parameter(module) is not None}
 
@@ -61,7 +63,7 @@ def _limited_weights(layer: nn.Module) -> set[int]:
 @contextmanager
 def _with_copies(layer: nn.Module, note: NoteRows | None) -> Generator[None]:
     """Let a layer compute with copies of its `max_norm` embeddings in this context; gradients go to the originals."""
-    limited = _limited_weights(layer)
+    limited = limited_weights(layer)
     references = [
         (owner._parameters, name, parameter)
         for owner in layer.modules()
@@ -82,22 +84,11 @@ def _with_copies(layer: nn.Module, note: NoteRows | None) -> Generator[None]:
             note(parameter, changed_rows(copies[key], parameter))
 
 
-class _ForwardWithCopies:
-    def __init__(self, layer: nn.Module, note: NoteRows | None) -> None:
-        self._layer = layer
-        self._forward = layer.forward
-        self._note = note
-
-    def __call__(self, *args: object, **kwargs: object) -> object:
-        """Run the layer's forward with copies of its `max_norm` embeddings, which torch would change in place."""
-        with _with_copies(self._layer, self._note):
-            return self._forward(*args, **kwargs)
-
-
-def protect_layer(layer: nn.Module, note: NoteRows | None = None) -> None:
-    """Keep a layer for computation from changing its embeddings; `note` gets the rows that it would renormalise."""
-    if _limited_weights(layer):
-        layer.forward = _ForwardWithCopies(layer, note)
+def forward_with_copies(
+    layer: nn.Module, note: NoteRows, forward: Callable[..., Any], /, *args: Any, **named: Any
+) -> Any:
+    with _with_copies(layer, note):
+        return forward(*args, **named)
 
 
 # Modules of the script are only changed by hooks, which are functions, so that they can still be copied and pickled.
@@ -105,7 +96,7 @@ def protect_layer(layer: nn.Module, note: NoteRows | None = None) -> None:
 
 def protect_script_module(module: nn.Module) -> None:
     """Keep calls of a script's module from changing its embeddings, while the job trains them."""
-    if _limited_weights(module):
+    if limited_weights(module):
         module.register_forward_pre_hook(_before_call)
         module.register_forward_hook(_after_call, always_call=True)
 
@@ -121,7 +112,7 @@ def release_script_module(module: nn.Module) -> None:
 
 def _before_call(module: nn.Module, inputs: object) -> None:
     """Swap in copies of `max_norm` embeddings when the script calls its module, so that no weight changes."""
-    if not isinstance(vars(module).get("forward"), _ForwardWithCopies):  # copies for computation have the same hooks
+    if PROTECTED not in vars(module):  # copies for computation have the same hooks
         stack = ExitStack()
         stack.enter_context(_with_copies(module, None))
         vars(module).setdefault(OPEN_CALLS, []).append(stack)

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 
+from elaswave.base.degrees import NO_GROUPS
 from elaswave.base.device import is_lack_of_memory
 from elaswave.base.user_code import is_of_product
 from elaswave.core.identity import structure_digest
-from elaswave.core.profile import Profile
+from elaswave.core.profile import SMALL_SHARE, Profile
 from elaswave.engines.pipeline.layers.attributes import shared_attributes
-from elaswave.engines.pipeline.layers.buffers import cast_weights
 from elaswave.engines.pipeline.layers.embeddings import limits_of
 from elaswave.engines.pipeline.layers.experts import biases_of
 from elaswave.engines.pipeline.layers.gradient_hooks import has_gradient_hooks, has_linear_hooks
@@ -26,10 +26,18 @@ from elaswave.engines.pipeline.layers.module_copies import (
     with_same_hooks,
 )
 from elaswave.engines.pipeline.layers.seeding import OwnKeys, first_keys, own_generators
-from elaswave.engines.pipeline.layers.spec import FLOAT32, FROZEN, LayerSpec, LossSum, ScriptLayer, marked, model_error
-from elaswave.engines.pipeline.losses.loss import is_summed
-from elaswave.engines.pipeline.models.shape import SMALL_SHARE
-from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
+from elaswave.engines.pipeline.layers.spec import (
+    FLOAT32,
+    FROZEN,
+    LayerSpec,
+    LossSum,
+    PipelineModel,
+    ScriptLayer,
+    as_pipeline_model,
+    marked,
+    model_error,
+)
+from elaswave.engines.pipeline.layers.transforms import Sharder
 from elaswave.errors import ConfigError
 from elaswave.state.zero.parameter_table import ParameterTable, ParameterUse, make_parameter_table
 lazy from elaswave.engines.pipeline.layers.copying import copy_of
@@ -41,7 +49,6 @@ class Layers:
     """The layers of a model.
 
     Attributes:
-        mates: this worker's position in its group, and the exchanges with the others.
         whole: the layers as a job without groups has them.
         salts: by layer, a further part of its random keys, if a group's ranks must draw different numbers.
         norm_limits: the `max_norm` of embeddings, by index of the parameter.
@@ -50,7 +57,6 @@ class Layers:
         float32_parameters: the indices of the parameters that are not rounded to `training.precision`.
         is_built_in: neither layers nor loss are the user's code.
         has_foreign_code: some layer or the loss is neither ElasWave's nor a module of torch, and so needs a trial.
-        is_loss_summed: the script's loss asks for the sum over the step, where others are averaged.
         modes: its `training` is the mode that the script has set for all LayerSpecs; None leaves them as built.
         generator_keys: for each layer, the keys of its own random generators, by their paths.
 
@@ -59,23 +65,27 @@ class Layers:
             list itself, or an `nn.Sequential`, together with `loss`. A parameter or module that occurs in several of
             its modules is one weight with several uses.
         loss: used instead of the model's `loss_sum`; a loss of torch, or a function that returns the sum.
-        loss_layer: follows the model's layers, and holds the parameters of the loss; see `loss_tensors`.
+        loss_layer: follows the model's layers, and holds the parameters of the loss; see `losses.tensors`.
     """
 
     def __init__(
         self, model: object, *, seed: int, loss: LossSum | None = None, loss_layer: nn.Module | None = None
     ) -> None:
         """Check the model's layers, and list their parameters, if possible without allocating weights."""
-        self._model = model
+        self._given = model
+        self.model = as_pipeline_model(model)
+        self.description = self.model.description()
         self.seed = seed
         self.weights_seed = seed  # the job may choose another one when its workers have built their layers
-        self.mates = ModelParallelGroup()
+        self.degrees = NO_GROUPS
         self.whole: Layers = self
         self.salts: dict[int, tuple[int, ...]] = {}
         self.loss_layer = loss_layer
         self._entries = self._list_entries()
-        self.loss_sum = loss or _loss_of(model)
-        self.is_loss_summed = is_summed(loss)
+        self.given_loss = loss
+        self.loss_sum: LossSum = loss or self.model.loss_sum
+        if self.loss_sum is None:
+            raise model_error(model, "give it a method loss_sum(output, targets), or pass loss=")
         self.num_layers = len(self._entries)
         self.names = tuple(entry.name or str(number) for number, entry in enumerate(self._entries))
         if twice := sorted({name for name in self.names if self.names.count(name) > 1}):
@@ -125,7 +135,7 @@ class Layers:
 
     def _list_entries(self) -> list[ScriptLayer | LayerSpec]:
         of_loss = [] if self.loss_layer is None else [ScriptLayer(self.loss_layer, "loss", [self.loss_layer])]
-        return [*_entries_of(self._model), *of_loss]
+        return [*_entries_of(self.model, self._given), *of_loss]
 
     def train(self, mode: bool) -> None:
         """Do what `train(mode)` of a module with all layers would do."""
@@ -138,13 +148,13 @@ class Layers:
         """Return the script's objects that the layers are made from: by the layers' names, and others after a colon."""
         layers = zip(self.names, self._entries, strict=True)
         sources = {name: x.module if x.whole is None else x.whole for name, x in layers if isinstance(x, ScriptLayer)}
-        return sources | {":model": self._model, ":loss": self.whole.loss_sum, ":modes": self.modes}
+        return sources | {":model": self._given, ":loss": self.whole.loss_sum, ":modes": self.modes}
 
     def list_again(self) -> list[int]:
         """Take up the modules that the script has put in the place of layers, and return the numbers of these."""
         entries = self._list_entries()
         if len(entries) != self.num_layers:
-            raise model_error(self._model, "the script has added or removed a layer; list nn.Identity() in its place")
+            raise model_error(self._given, "the script has added or removed a layer; list nn.Identity() in its place")
         replaced = []
         for number, module in self.script_modules.modules.items():
             entry = entries[number]
@@ -161,9 +171,9 @@ class Layers:
         assert isinstance(entry, ScriptLayer)
         if has_other_parts and {*entry.present().parameters()} != {*self.script_modules.listed[number]}:
             why = f"the script has added, removed or replaced a parameter of layer {self.names[number]}"
-            raise model_error(self._model, f"{why}; make all parameters before job.pipeline, and write into them")
+            raise model_error(self._given, f"{why}; make all parameters before job.pipeline, and write into them")
         for problem in (problem for module in entry.originals for problem in module_problems(module)):
-            raise model_error(self._model, f"{self.names[number]}{problem}")
+            raise model_error(self._given, f"{self.names[number]}{problem}")
 
     def check_parts_again(self, inputs: object) -> None:
         """Repeat the checks of the whole model, on some `inputs`, that a new submodule or `forward` may fail."""
@@ -185,7 +195,7 @@ class Layers:
             weight = self._of_script(number).get(name) if len(parameter.uses) > 1 else None
             if weight is not None and not has_linear_hooks(weight):
                 why = "has a hook that needs its whole gradient, but layers share it, and each sees its own part"
-                raise model_error(self._model, f"{parameter.name} {why}; use training.clip_norm, or a loop of your own")
+                raise model_error(self._given, f"{parameter.name} {why}; use training.clip_norm, or a loop of your own")
 
     def _of_script(self, number: int) -> dict[str, nn.Parameter]:
         """Return the script's parameters of a layer, by their names in the table; none for a LayerSpec."""
@@ -230,11 +240,11 @@ class Layers:
         shapes = self.parameter_table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
         if strict and (different := sorted(shapes.keys() ^ state.keys())):
             problem = "the state lacks" if different[0] in shapes else "the model has no"
-            raise model_error(self._model, f"load_state_dict: {problem} {different[0]}")
+            raise model_error(self._given, f"load_state_dict: {problem} {different[0]}")
         for name in shapes.keys() & state.keys():
             if tuple(state[name].shape) != shapes[name]:
                 why = f"load_state_dict: {name} is {tuple(state[name].shape)}, in the model it is {shapes[name]}"
-                raise model_error(self._model, why)
+                raise model_error(self._given, why)
         for name in buffers.keys() & state.keys():
             buffers[name].detach().copy_(state[name])
         for parameter in parameters:
@@ -262,14 +272,14 @@ class Layers:
         return self.build(number)
 
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
-        """Build layer `number` to compute with; its weights must be filled afterwards.
+        """Build layer `number` to compute with in `dtype`; it must be prepared, and its weights be filled.
 
         In float32, a script's module has the script's own parameters, but for shared ones that an earlier layer
         defines.
         """
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
-            return cast_weights(self.build_uninitialised(number), dtype)
+            return self.build_uninitialised(number)
         self.script_modules.keep_initial()
         first = {self.parameter_table.parameters[index].uses[0] for _, index in self.parameter_table.of_layer(number)}
         shared = {
@@ -277,13 +287,12 @@ class Layers:
             for name, parameter in self._of_script(number).items()
             if (number, name) in first and dtype is parameter.dtype
         }
-        copied = self._copy_script_module(
+        return self._copy_script_module(
             number,
             lambda parameter: (
                 parameter if id(parameter) in shared else with_same_hooks(parameter, torch.empty_like(parameter.data))
             ),
         )
-        return cast_weights(self._checked(number, copied), dtype)
 
     def initial_values(self, unit: int) -> torch.Tensor:
         """Return the initial weights of a unit, which is one layer or one tied weight, as a flat float32 tensor."""
@@ -308,8 +317,10 @@ class Layers:
         return [values[parameter.uses[0][1]] for parameter in parameters]
 
     def enter(self, rank: int) -> None:
-        """Set this worker's position in its group, which its rank decides, before it holds any layer."""
-        self.mates.rank = rank
+        """Set this worker's rank in its model-parallel group, before it holds any layer."""
+
+    def sharder(self, number: int) -> Sharder | None:
+        """Return what turns a copy of layer `number` into this rank's part of it; None without groups."""
 
     def set_costs(self, costs: Sequence[float]) -> None:
         """Use these costs of the layers' forwards from now on, such as measured ones; the same on every worker."""
@@ -372,9 +383,9 @@ class Layers:
             for name, index in self.parameter_table.of_layer(number)
         )
         if shapes != expected:
-            raise model_error(self._model, f"layer {self.names[number]} was built with other parameters than before")
+            raise model_error(self._given, f"layer {self.names[number]} was built with other parameters than before")
         if self.modes.training is not None:
-            check_layer(self._model, self.names[number], module.train(self.modes.training))
+            check_layer(self._given, self.names[number], module.train(self.modes.training))
         return module
 
     def _build_unchecked(self, number: int, seed: int | None = None) -> nn.Module:
@@ -401,7 +412,7 @@ class Layers:
             if is_lack_of_memory(error):
                 raise
             why = f"layer {self.names[number]} cannot be copied: {error}; list a LayerSpec that makes it"
-            raise model_error(self._model, why) from error
+            raise model_error(self._given, why) from error
         names = {parameter: name for name, parameter in module.named_parameters()}
         vars(copied)[LISTED] = [names[parameter] for parameter in self.script_modules.listed[number]]
         return copied
@@ -433,13 +444,13 @@ class Layers:
 
     def _reused_layer_error(self, number: int) -> ConfigError:
         why = "LayerSpec.build must make a new layer at each call; list the module itself to have it copied"
-        return model_error(self._model, f"layer {self.names[number]}: {why}")
+        return model_error(self._given, f"layer {self.names[number]}: {why}")
 
     def _call_build(self, number: int, spec: LayerSpec) -> nn.Module:
         module = spec.build()
         if not isinstance(module, nn.Module):
             why = f"layer {self.names[number]}: build made {type(module).__name__}, not a module"
-            raise model_error(self._model, why)
+            raise model_error(self._given, why)
         return module
 
     def _parameter_uses(self, number: int, skeleton: nn.Module) -> tuple[ParameterUse, ...]:
@@ -466,13 +477,13 @@ class Layers:
         keys: dict[int, Hashable] = {}
         for name, key in ties.items():
             if name not in named:
-                raise model_error(self._model, f"{layer} ties {name!r}, which it lacks; it has {', '.join(named)}")
+                raise model_error(self._given, f"{layer} ties {name!r}, which it lacks; it has {', '.join(named)}")
             if key in keys.values() or id(named[name]) in keys:
                 why = f"{layer} uses {key!r} twice; let both names in it hold one Parameter object"
-                raise model_error(self._model, why)
+                raise model_error(self._given, why)
             if named[name]._backward_hooks:
                 why = f"{layer}: a hook on {name!r} would see the gradient of this use alone, as other layers share it"
-                raise model_error(self._model, f"{why}; list modules that hold one Parameter object")
+                raise model_error(self._given, f"{why}; list modules that hold one Parameter object")
             keys[id(named[name])] = key
         return keys
 
@@ -486,27 +497,15 @@ def _seeded(seed: int, number: int) -> Generator[None]:
         yield
 
 
-def _entries_of(model: object) -> tuple[ScriptLayer | LayerSpec, ...]:
-    """Return the layers of a model, which is a sequence or has `layers()`; raise ConfigError for anything else."""
-    if isinstance(model, Sequence | nn.Sequential | nn.ModuleList) and not hasattr(model, "layers"):
-        entries = list(model)
-    elif callable(list_layers := getattr(model, "layers", None)) and not isinstance(list_layers, nn.Module):
-        entries = list(list_layers())
-    else:
-        raise model_error(model, "give it a method layers() that lists its layers, or pass the list")
+def _entries_of(model: PipelineModel, given: object) -> list[ScriptLayer | LayerSpec]:
+    """Return the layers of a model that the user has `given`; raise ConfigError for anything that is no layer."""
+    entries = model.layers()
     if not entries:
-        raise model_error(model, "it has no layers; list at least one")
+        raise model_error(given, "it has no layers; list at least one")
     for number, entry in enumerate(entries):
         if not isinstance(entry, nn.Module | ScriptLayer | LayerSpec):
-            raise model_error(model, f"layer {number} is a {type(entry).__name__}; list modules or LayerSpecs")
-    return tuple(ScriptLayer(entry, "", [entry]) if isinstance(entry, nn.Module) else entry for entry in entries)
-
-
-def _loss_of(model: object) -> LossSum:
-    loss_sum = getattr(model, "loss_sum", None)
-    if loss_sum is None:
-        raise model_error(model, "give it a method loss_sum(output, targets), or pass loss=")
-    return loss_sum
+            raise model_error(given, f"layer {number} is a {type(entry).__name__}; list modules or LayerSpecs")
+    return [ScriptLayer(entry, "", [entry]) if isinstance(entry, nn.Module) else entry for entry in entries]
 
 
 def _check_owned(model: object, layers: Sequence[nn.Module]) -> None:

@@ -14,10 +14,16 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
-from elaswave.engines.pipeline.layers.embeddings import protect_layer, protect_script_module, release_script_module
+from elaswave.engines.pipeline.layers.embeddings import protect_script_module, release_script_module
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.layers.module_copies import ABSENT, ScriptModules, share_hooks
 from elaswave.engines.pipeline.layers.modules import cast
+from elaswave.engines.pipeline.layers.transforms import (
+    LayerOptions,
+    cast_to_precision,
+    prepare_layer,
+    protect_embeddings,
+)
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.state.zero.parameter_table import ParameterTable
 
@@ -160,11 +166,9 @@ class EvaluationModel:
 
     def __init__(self, layers: Layers, is_of_script: Callable[[nn.Parameter], bool]) -> None:
         """Build all layers in evaluation mode; `is_of_script` tells the script's own parameters, which `bind` skips."""
-        self._modules = [
-            layers.build_for_computation(number, torch.float32).eval() for number in range(layers.num_layers)
-        ]
-        for module in self._modules:
-            protect_layer(module)
+        built = (layers.build_for_computation(number, torch.float32).eval() for number in range(layers.num_layers))
+        options = LayerOptions(note_rows=lambda parameter, rows: None)
+        self._modules = [prepare_layer(layer, options, (cast_to_precision, protect_embeddings)) for layer in built]
         self.parameters: dict[int, nn.Parameter] = {}
         self.own_parameters: list[tuple[nn.Parameter, int]] = []
         for number, module in enumerate(self._modules):

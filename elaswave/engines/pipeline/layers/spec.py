@@ -1,15 +1,21 @@
-"""What a model tells a pipeline: its layers, and marks on their weights."""
+"""What a model tells a pipeline: its layers, loss, head, attention modules and parallel plan; see `PipelineModel`.
+
+Nothing above this file tests a model's class. The built-in models and those of transformers have this protocol, and
+`as_pipeline_model` gives it to a user's model.
+"""
 
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import nn
 
+from elaswave.base.degrees import Degrees
+from elaswave.config import Parallelism
 from elaswave.errors import ConfigError
 
 NEEDS_VALUES: ContextVar[bool] = ContextVar("needs_values", default=True)
@@ -33,6 +39,7 @@ MODEL_ERRORS = (
 )
 """Errors that models raise at a config or an input they don't support."""
 
+PLANS = {"tensor": "tp_plan", "expert": "ep_plan"}  # by degree, the attribute of a model that has its styles
 LossSum = Callable[[Any, Any], Any]
 """Output of the last layer and targets -> the sum over all targets except -100, or (sum, number that count)."""
 
@@ -70,18 +77,6 @@ class LayerSpec:
             raise ConfigError("LayerSpec.cost", self.cost, "use a positive number, or None to have it estimated")
 
 
-class LayeredModel(Protocol):
-    """A model that is computed layer by layer."""
-
-    def layers(self) -> Sequence[nn.Module | LayerSpec]:
-        """Return the layers; each takes the output of the one before."""
-        ...
-
-    def loss_sum(self, output: torch.Tensor, targets: torch.Tensor, /) -> torch.Tensor:
-        """Return the loss summed over all targets, not their mean."""
-        ...
-
-
 class ScriptLayer(NamedTuple):
     """A layer that was cut from a model of the script. It shares parameters, buffers and hooks with its `originals`.
 
@@ -104,12 +99,152 @@ def model_error(model: object, why: str) -> ConfigError:
     return ConfigError("model", type(model).__name__, why)
 
 
-class ModelWithTies(ABC):
-    """A model whose tied weights are those of the training that it resumes."""
+class ShellLayer(nn.Module, ABC):
+    """A layer that runs inside a cut-down copy of its model, its *shell*.
+
+    Attributes:
+        around: the layer's own module, and those of the shell. `train` sets their mode, too.
+        own_block: that module if it is a block, or has all blocks; otherwise None.
+    """
+
+    around: list[nn.Module]
+    own_block: nn.Module | None
+
+    def __init__(self, shell: Any, name: str) -> None:
+        super().__init__()
+        self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
+        self._name = name
+
+    @property
+    def shell(self) -> nn.Module:
+        return self._shell[0]
+
+    def train(self, mode: bool = True) -> Self:
+        for module in self.around:
+            module.training = mode
+        return super().train(mode)
+
+    def move_surroundings(self, device: torch.device) -> None:
+        """Move the buffers of the model around this layer, such as rotary frequencies, to a device."""
+        for part in self.around:
+            part._buffers.update({name: buffer.to(device) for name, buffer in part.named_buffers(recurse=False)})
+
+    def wrap_module[Wrapper: nn.Module](self, wrap: Callable[[nn.Module], Wrapper]) -> Wrapper:
+        """Let the model around this layer call what `wrap` makes of the layer's module, and return that."""
+        wrapper = wrap(self._shell[0].get_submodule(self._name))
+        self._shell[0].set_submodule(self._name, wrapper)
+        return wrapper
 
     @abstractmethod
+    def annotated(self, x: Any) -> Any:
+        """Return the first layer's inputs, which are still on the host, with what a device can't tell at once."""
+
+    @abstractmethod
+    def map_router_logits(self, move: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
+        """Return an input or output with `move` applied to the routers' logits, (routers, tokens, experts), if any."""
+
+
+class ParallelStyles(NamedTuple):
+    """For each of the `Degrees`, the styles by patterns of names; see `parallel.plan`.
+
+    Attributes:
+        owner: the class that has given them, for messages.
+        may_be_unused: they are meant for a family of models, so a pattern may match nothing.
+    """
+
+    by_degree: Mapping[str, Mapping[str, str]]
+    owner: str
+    may_be_unused: bool = False
+
+
+class ShardTrial(NamedTuple):
+    """How a group is compared with one worker: on these inputs, and on other `layers` than the model's, if given."""
+
+    inputs: Any
+    degrees: Degrees
+    layers: Sequence[nn.Module] | None = None
+
+
+class PipelineModel(ABC):
+    """A model that is computed layer by layer.
+
+    Attributes:
+        loss_sum: returns the loss summed over all targets, not their mean.
+        head_name: of the linear module that gives the logits; empty if it is unknown.
+        can_adopt_ties: the model needs `adopt_ties` in a resumed run.
+    """
+
+    loss_sum: Any = None
+    head_name = ""
+    can_adopt_ties = False
+
+    @abstractmethod
+    def layers(self) -> Sequence[nn.Module | LayerSpec | ScriptLayer]:
+        """Return the layers; each takes the output of the one before."""
+
+    @property
+    def architecture(self) -> PipelineModel:
+        """The model that tells head, attention and parallel plan: this one, unless it only wraps another."""
+        return self
+
+    def attention_modules(self, layer: nn.Module) -> list[nn.Module]:
+        """Return the modules of a layer that compute attention."""
+        return []
+
+    def attention_heads(self) -> list[int]:
+        """Return the numbers of heads, for queries and for keys, which tensor parallelism must divide."""
+        return []
+
+    def parallel_styles(self) -> ParallelStyles:
+        return styles_of(self)
+
+    def shard_trial(self, inputs: Any, degrees: Degrees) -> ShardTrial | None:
+        """Return how to test the parallel plan, given the inputs of a micro-batch; None if it is known to be right."""
+        return ShardTrial(inputs, degrees)
+
+    def check_stages(self, parallelism: Parallelism) -> str:
+        """Return a warning if the stages don't suit the model, or raise ConfigError."""
+        return ""
+
+    def tie_as_in(self, names: Collection[str]) -> None:  # noqa: B027 (most models have fixed ties)
+        """Tie the weights as a trained model does that has them under `names`, with a tied one at its first use."""
+
     def adopt_ties(self, names: Collection[str]) -> str:
         """Have the weights that a checkpoint has under `names`, before the layers are listed; return any warning."""
+        return ""
+
+    def description(self) -> dict[str, Any]:
+        """Return what `elaswave export` needs beside the config to build the model again, as JSON values."""
+        return {}
+
+
+def styles_of(model: object) -> ParallelStyles:
+    """Return the styles that a model gives as transformers does, in the dicts `tp_plan` and `ep_plan`."""
+    by_degree = {degree: dict(getattr(model, name, None) or {}) for degree, name in PLANS.items()}
+    return ParallelStyles(by_degree, type(model).__name__)
+
+
+class PlainModel(PipelineModel):
+    """A user's list of layers, or an object with `layers()` and perhaps `loss_sum`, `tp_plan` and `ep_plan`."""
+
+    def __init__(self, given: Any) -> None:
+        self._given = given
+        self.loss_sum = getattr(given, "loss_sum", None)
+
+    def layers(self) -> list[Any]:
+        given = self._given
+        if isinstance(given, Sequence | nn.Sequential | nn.ModuleList) and not hasattr(given, "layers"):
+            return list(given)
+        if callable(list_layers := getattr(given, "layers", None)) and not isinstance(list_layers, nn.Module):
+            return list(list_layers())
+        raise model_error(given, "give it a method layers() that lists its layers, or pass the list")
+
+    def parallel_styles(self) -> ParallelStyles:
+        return styles_of(self._given)
+
+
+def as_pipeline_model(model: object) -> PipelineModel:
+    return model if isinstance(model, PipelineModel) else PlainModel(model)
 
 
 def marked(module: nn.Module, mark: str) -> dict[str, torch.Tensor]:

@@ -5,7 +5,6 @@ backward pass, the second half follows at once: with the same products in the sa
 """
 
 from collections.abc import Callable, Container, Sequence
-from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -63,14 +62,6 @@ _active_deferred: DeferredProducts | None = None
 """Receives the weight gradients of the current backward, which on a CPU runs in the calling thread."""
 
 
-def split_linears(model: nn.Module) -> int:
-    """Let the backward of every plain `nn.Linear` be split, except for weights with hooks; returns their number."""
-    layers = [module for module in model.modules() if type(module) is nn.Linear and "forward" not in vars(module)]
-    for layer in layers:
-        layer.forward = partial(_splittable_forward, layer)
-    return len(layers)
-
-
 def backward(
     outputs: Sequence[torch.Tensor] | Sequence[GradientEdge],
     gradients: Sequence[torch.Tensor | None] | None,
@@ -99,20 +90,20 @@ def backward(
         _active_deferred = before
 
 
-def _splittable_forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
+def splittable_forward(layer: nn.Linear, forward: Callable[..., torch.Tensor], inputs: torch.Tensor) -> torch.Tensor:
     """Compute a linear layer so that its weight's gradient can be postponed, where its parameters allow that."""
     parameters = layer._parameters
     weight = parameters.get("weight")
     bias = parameters.get("bias")
-    # The plain function is needed for computed weights, gradient hooks, and partly frozen layers.
+    # The plain `forward` is needed for computed weights, gradient hooks, and partly frozen layers.
     if weight is None or not weight.is_leaf or weight._backward_hooks or "bias" not in parameters:
-        return functional.linear(inputs, layer.weight, layer.bias)
+        return forward(inputs)
     if bias is not None and (bias._backward_hooks or bias.requires_grad is not weight.requires_grad):
-        return functional.linear(inputs, weight, bias)
+        return forward(inputs)
     return _apply(inputs, weight, bias)
 
 
-def product_with(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
+def product_with(layer: nn.Linear, _forward: object, inputs: torch.Tensor) -> torch.Tensor:
     """Compute a linear layer without its bias, so that its weight's gradient can be postponed."""
     weight = layer.weight
     return _apply(inputs, weight, None) if weight.is_leaf else functional.linear(inputs, weight)

@@ -1,7 +1,7 @@
 """Sum a loss and count its targets, so that a step can divide by all of its targets, on whichever workers they are.
 
 A loss of torch that the script gives with `reduction="sum"` is not divided. A function that returns a mean is
-multiplied by its number of targets; `loss_trials` finds that out.
+multiplied by its number of targets; `trials` finds that out.
 
 A step without counted targets has loss and gradient 0, but momentum and weight decay still apply. The part of the loss
 that `forward_backward` returns is exact only if all samples have equally many targets.
@@ -266,13 +266,12 @@ class Loss:
         auxiliary: the losses that `part` adds to the main one, by name.
         count: the targets of the last micro-batch.
         factor: the `loss` of the step's `Scales`; unless it is 0, `part` needs the step's weight.
-        load_batch: ids of samples -> their inputs and targets, to explain a loss that is not finite.
     """
 
     is_built_in = True
 
     def __init__(
-        self, loss_sum: LossSum, targets_per_step: int, *, is_sum: bool = False, dtype: torch.dtype = torch.float32
+        self, loss_sum: LossSum, targets_per_step: int = 1, *, is_sum: bool = False, dtype: torch.dtype = torch.float32
     ) -> None:
         """Wrap a loss function, so that each micro-batch's sum is normalized by the targets of the whole step.
 
@@ -292,13 +291,18 @@ class Loss:
         self.factor = 0.0
         self.count = TargetCount(0, 0.0)
         self._divisor = float(self.targets_per_step)
-        self.load_batch: Callable[[Sequence[int]], tuple[Any, Any]] = lambda ids: ((), ())
         self._output: Any = None
 
     def set_device(self, device: torch.device) -> None:
         """Set the device of outputs, and read the loss's settings anew; targets are on the host."""
         self._device = device
         self._sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
+
+    def set_batch(self, samples: int, micro_batches: int, targets_per_sample: int) -> None:
+        """Set the size of the step that is computed next, by which its losses and gradients are divided."""
+        self.samples_per_step = samples
+        self.micro_batches_per_step = micro_batches
+        self.targets_per_step = 1 if self.is_sum else samples * targets_per_sample
 
     def _calling(self) -> AbstractContextManager[object]:
         """Return the context in which the function is called."""
@@ -360,8 +364,10 @@ class Loss:
         self._output = None
         return part * (self._divisor / self.targets_per_step)
 
-    def not_finite_error(self, part: float, micro_batch: int, ids: Sequence[int]) -> NumericsError:
-        why = explain_not_finite(ids, *self.load_batch(ids), fetch(self._output))
+    def not_finite_error(
+        self, part: float, micro_batch: int, ids: Sequence[int], batch: tuple[Any, Any]
+    ) -> NumericsError:
+        why = explain_not_finite(ids, *batch, fetch(self._output))
         return NumericsError(f"micro-batch {micro_batch} has a loss of {part}: {why}")
 
     # -- what only a `ScriptLoss` needs ------------------------------------------------------------------------

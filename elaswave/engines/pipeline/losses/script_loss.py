@@ -31,14 +31,10 @@ class ScriptLoss(Loss):
     is_built_in = False
 
     def __init__(
-        self,
-        layers: Layers,
-        computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]],
-        targets_per_step: int,
-        dtype: torch.dtype,
+        self, layers: Layers, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]], dtype: torch.dtype
     ) -> None:
         """Follow `computing`, which has the parameters of the layers held at any time, each with its index."""
-        super().__init__(layers.loss_sum, targets_per_step, is_sum=layers.is_loss_summed, dtype=dtype)
+        super().__init__(layers.loss_sum, is_sum=is_summed(layers.given_loss), dtype=dtype)
         self._watch = BackwardWatch(layers)
         self._tensors = LossTensors(layers, computing)
         self._is_known = self._is_of_torch or is_of_product(getattr(layers.whole.loss_sum, "__module__", None))

@@ -12,12 +12,18 @@ from torch import Tensor, nn
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
 from elaswave.config.readers import note_as_read
-from elaswave.engines.pipeline.layers.spec import LayeredModel, LayerSpec, frozen_to_buffers, keep_attributes
+from elaswave.engines.pipeline.layers.spec import (
+    LayerSpec,
+    PipelineModel,
+    as_pipeline_model,
+    frozen_to_buffers,
+    keep_attributes,
+)
 from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.errors import ConfigError
-lazy from elaswave.engines.pipeline.models.huggingface import CausalLM, from_path
+lazy from elaswave.engines.pipeline.models.huggingface import from_path
 
 # LoRA (https://arxiv.org/abs/2106.09685), and EWC with LoRA as in Language Models Meet World Models
 # (https://arxiv.org/abs/2305.10626): the loss is CE + strength * sum of importance * (scale B A)^2. The importance is
@@ -93,19 +99,22 @@ IMPORTANCE = "importance"
 """Suffix: the importance of the weight `w`, as the optimizer `ewc` keeps it, is stored as `w.importance`."""
 
 
-class PretrainedModel:
+class PretrainedModel(PipelineModel):
     """A model of layers whose initial weights come from the file `model.base`, with adapters if the config has them."""
 
-    def __init__(self, model: LayeredModel, config: Model) -> None:
+    def __init__(self, model: PipelineModel, config: Model) -> None:
         """Wrap a model, so that each layer loads its initial weights from the file `config.base` when it is built."""
-        self.model = model
+        self._model = model
         self._config = config
         self._file = WeightsFile(config.base)
-        if isinstance(model, CausalLM):
-            model.tie_as_in(self._file.names)
+        model.tie_as_in(self._file.names)
         self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]
         self._shared_names = _first_uses(self._specs)
         self.loss_sum = _with_penalty(model.loss_sum) if config.adapter_rank else model.loss_sum
+
+    @property
+    def architecture(self) -> PipelineModel:
+        return self._model
 
     def layers(self) -> list[LayerSpec]:
         """Return the layers of the model; with adapters, they pass a penalty on after the activations."""
@@ -221,17 +230,17 @@ def _as_argument(parts: Sequence[Any]) -> Any:
     return parts[0] if len(parts) == 1 else tuple(parts)
 
 
-def _of_transformers(config: Model) -> LayeredModel:
+def _of_transformers(config: Model) -> Any:
     """Build a model of transformers; no other job loads the code that does so."""
     return from_path(config)
 
 
-KNOWN: Mapping[str, Callable[[Model], LayeredModel]] = Registry(
+KNOWN: Mapping[str, Callable[[Model], Any]] = Registry(
     "model.name", {"encoder": Encoder, "gpt": GPT, "transformers": _of_transformers}
 )
 
 
-def build_model(config: Model, seed: int) -> LayeredModel:
+def build_model(config: Model, seed: int) -> Any:
     """Build the model that `config.name` names; the same bits for the same seed, on any worker.
 
     It is one of `KNOWN`, or `package.module:Class` of a class that takes (config, seed), (config) or nothing, and has
@@ -240,7 +249,7 @@ def build_model(config: Model, seed: int) -> LayeredModel:
     note_as_read(config)
     if config.name in KNOWN:
         model = KNOWN[config.name](config)
-        return PretrainedModel(model, config) if config.base else model
+        return PretrainedModel(as_pipeline_model(model), config) if config.base else model
     custom = call_factory("model.name", config.name, import_named("model.name", config.name, KNOWN), config, seed)
     if missing := [method for method in ("layers", "loss_sum") if not hasattr(custom, method)]:
         raise ConfigError("model.name", config.name, f"lacks {' and '.join(missing)}")

@@ -10,11 +10,11 @@ In most models that is the first or second one, so a layer costs the same at any
 import contextlib
 import copy
 import re
-import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple, Self
+from math import prod
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -23,16 +23,37 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.hooks import RemovableHandle
 lazy from transformers.modeling_outputs import MoeModelOutputWithPast
 
+from elaswave.base.degrees import Degrees
 from elaswave.base.formatting import counted
 from elaswave.config import Parallelism
 from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
-from elaswave.engines.pipeline.layers.spec import FLOAT32, MODEL_ERRORS, keep_attributes
+from elaswave.engines.pipeline.layers.spec import (
+    FLOAT32,
+    MODEL_ERRORS,
+    ParallelStyles,
+    PipelineModel,
+    ShardTrial,
+    ShellLayer,
+    keep_attributes,
+    styles_of,
+)
 from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, HeadOutput, logits_in, next_token_loss
 from elaswave.engines.pipeline.models import plain_batches
 from elaswave.engines.pipeline.models.internals import MODELS_INTERNALS
+from elaswave.engines.pipeline.parallel.plan import (
+    BY_EXPERT,
+    EMBEDDING,
+    EXPERTS,
+    GATHERED,
+    REPLICATED,
+    ROWS,
+    SEQUENCE,
+    SPLIT_INPUT,
+)
 from elaswave.errors import ConfigError
 
+PROBE_SHAPE = (3, 5)  # of tokens; sequence shards then differ in size, and end within a sample
 ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
 Z_LOSS = "z_loss_coefficient"  # of a model that keeps the normalizer of its softmax near 1
 
@@ -106,12 +127,48 @@ def loss_of(model: Any) -> LossPart:
     return WithAuxiliary(next_token_loss, auxiliary) if auxiliary else next_token_loss
 
 
-class CutLM:
+class CutLM(PipelineModel):
     """A language model that is cut into the layers `parts`, which a script or a config has named."""
 
     parts: PartNames
-    loss_sum: LossPart
     whole_model: Any  # that of transformers, with any adapters; a config's has no values
+
+    @property
+    def head_name(self) -> str:  # type: ignore[bad-override]
+        return self.parts.head
+
+    def attention_modules(self, layer: nn.Module) -> list[nn.Module]:
+        """Return the modules of a layer from which transformers would record the weights of attention."""
+        recorders = tree_leaves(self.whole_model.base_model.can_record_outputs.get("attentions", ()))
+        kinds = {getattr(recorder, "target_class", recorder) for recorder in recorders}
+        return [module for module in layer.modules() if type(module) in kinds]
+
+    def attention_heads(self) -> list[int]:
+        config = self.whole_model.config.get_text_config()
+        counts = (getattr(config, name, None) for name in ("num_attention_heads", "num_key_value_heads"))
+        return [count for count in counts if isinstance(count, int)]
+
+    def parallel_styles(self) -> ParallelStyles:
+        own = styles_of(self.whole_model)
+        of_experts = {key: style for key, style in own.by_degree["expert"].items() if style in (EXPERTS, BY_EXPERT)}
+        by_degree = {"tensor": self._completed(own.by_degree["tensor"]), "expert": of_experts}
+        return ParallelStyles(by_degree, own.owner, may_be_unused=True)
+
+    def _completed(self, tp_plan: Mapping[str, str]) -> dict[str, str]:
+        """Add to transformers' plan what it has no words for: sequence, vocabulary and adapters."""
+        parts = self.parts
+        styles = {pattern: style for pattern, style in tp_plan.items() if "*" in pattern}
+        if not styles:
+            return {}
+        for pattern, style in [*styles.items()]:  # of LoRA's two matrices, one is cut like the weight
+            styles[f"{pattern}.lora_{'B' if style in (*ROWS, SPLIT_INPUT) else 'A'}"] = REPLICATED
+        token, head = map(self.whole_model.get_submodule, (parts.token, parts.head))
+        if isinstance(token, nn.Embedding) and isinstance(head, nn.Linear):  # not so if PEFT has wrapped them
+            styles |= {parts.token: EMBEDDING, parts.head: GATHERED}
+        return styles | dict.fromkeys((*parts.blocks, *parts.after_blocks), SEQUENCE)
+
+    def shard_trial(self, inputs: Any, degrees: Degrees) -> ShardTrial:
+        return ShardTrial(probe_inputs(self.whole_model.config.get_text_config().vocab_size), degrees)
 
     def check_stages(self, parallelism: Parallelism) -> str:
         """Return a warning if some stage gets no block; raise ConfigError if inseparable blocks leave it no layer."""
@@ -129,16 +186,10 @@ class CutLM:
         return why
 
 
-def is_of_transformers(model: object) -> bool:
-    """Return whether a model is one of transformers or PEFT that lists no layers itself."""
-    if hasattr(type(model), "layers"):
-        return False
-    return is_instance(model, "transformers", "PreTrainedModel") or is_instance(model, "peft", "PeftModel")
-
-
-def is_instance(model: object, package: str, kind: str) -> bool:
-    """Return whether a model is of a package's class named `kind`, without importing that package."""
-    return package in sys.modules and isinstance(model, getattr(sys.modules[package], kind))
+def probe_inputs(vocabulary: int) -> dict[str, torch.Tensor]:
+    """Return a few tokens from all parts of a vocabulary, of which the last one is padding."""
+    tokens = torch.arange(prod(PROBE_SHAPE)).view(PROBE_SHAPE)
+    return {"input_ids": tokens * vocabulary // tokens.numel(), "attention_mask": (tokens < tokens.max()).long()}
 
 
 def shell_of(
@@ -246,21 +297,12 @@ class Activations(NamedTuple):
         return first | {name: value for name, value in optional.items() if value is not None}
 
 
-class ModuleLayer(nn.Module):
-    """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model.
-
-    Attributes:
-        around: that module itself, and the model around it. `train` sets their mode, too.
-        own_block: that module if it is a block, or has all blocks; otherwise None.
-    """
-
-    own_block: nn.Module | None
+class ModuleLayer(ShellLayer):
+    """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model."""
 
     def __init__(self, shell: Any, name: str, parts: PartNames) -> None:
         """Make the layer `name` from its `shell`, the copy of the model in which only this layer computes."""
-        super().__init__()
-        self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
-        self._name = name
+        super().__init__(shell, name)
         self._is_trunk = name == parts.trunk
         self._is_head = name == parts.head
         self._has_router_loss = getattr(shell.config.get_text_config(), ROUTER_LOSS, False)
@@ -279,32 +321,16 @@ class ModuleLayer(nn.Module):
         inside = set(self.modules())
         self.around = [part for part in shell.modules() if part not in inside and not isinstance(part, PassThrough)]
 
-    @property
-    def shell(self) -> nn.Module:
-        return self._shell[0]
-
-    def train(self, mode: bool = True) -> Self:
-        for module in self.around:
-            module.training = mode
-        return super().train(mode)
-
-    def move_surroundings(self, device: torch.device) -> None:
-        """Move the buffers of the model around this layer, such as rotary frequencies, to a device."""
-        for part in self.around:
-            part._buffers.update({name: buffer.to(device) for name, buffer in part.named_buffers(recurse=False)})
-
-    def wrap_module[Wrapper: nn.Module](self, wrap: Callable[[nn.Module], Wrapper]) -> Wrapper:
-        """Let the model around this layer call what `wrap` makes of the layer's module, and return that."""
-        wrapper = wrap(self._shell[0].get_submodule(self._name))
-        self._shell[0].set_submodule(self._name, wrapper)
-        return wrapper
-
     def annotated(self, x: Any) -> Any:
         """Return the first layer's inputs, which are still on the host, with the entry `is_plain`."""
         if self._has_all_blocks:  # it gets the tokens, from which a model may derive a mask of its own
             return x
         inputs = _as_mapping(x)
         return {**inputs, "is_plain": plain_batches.is_plain(inputs)}
+
+    def map_router_logits(self, move: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
+        passed = Activations(*value) if isinstance(value, tuple) else Activations(value)
+        return value if passed.router_logits is None else (*passed._replace(router_logits=move(passed.router_logits)),)
 
     def forward(self, x: Any) -> Any:
         """Compute this layer inside the cut-down model, and return its activations for the next layer.

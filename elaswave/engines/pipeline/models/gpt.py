@@ -1,16 +1,21 @@
-"""The layers of transformers: embedding, pre-norm blocks, head. After GPT-2."""
+"""The built-in example models: a transformer after GPT-2, and an encoder after BERT."""
 
 import math
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Any
 
 import torch
 from deepspeed.pipe import LayerSpec
 from torch import nn
 from torch.nn import functional
 
+from elaswave.base.degrees import Degrees
+from elaswave.base.user_code import is_of_product
 from elaswave.config import Model
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout
+from elaswave.engines.pipeline.layers.spec import PipelineModel, ShardTrial
+from elaswave.engines.pipeline.losses.next_token import next_token_loss
 
 INIT_STD = 0.02
 
@@ -83,11 +88,13 @@ def build_initialised(kind: Callable[..., nn.Module], config: Model, *layer_numb
     return layer
 
 
-class GPT:
+class GPT(PipelineModel):
     """Predicts the next token; `tied` in the config shares the token embedding with the output."""
 
     parts: tuple[Callable[..., nn.Module], ...] = (Embedding, Block, Head)
     is_always_tied = False
+    loss_sum = staticmethod(next_token_loss)
+    head_name = "head.logits"
     tp_plan: Mapping[str, str] = {
         "embedding.token": "embedding_rowwise",
         "blocks.*": "sequence_parallel",
@@ -100,7 +107,6 @@ class GPT:
 
     def __init__(self, config: Model) -> None:
         self._config = config
-        self.heads = config.heads
 
     def layers(self) -> list[LayerSpec]:
         """Return embedding, blocks and head, from (batch, sequence) int64 to logits (batch, positions, vocabulary)."""
@@ -117,9 +123,14 @@ class GPT:
             LayerSpec(partial(build_initialised, head, config), ties=last, name="head"),
         ]
 
-    @staticmethod
-    def loss_sum(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        return functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
+    def attention_modules(self, layer: nn.Module) -> list[nn.Module]:
+        return [module for module in layer.modules() if isinstance(module, Block)]
+
+    def attention_heads(self) -> list[int]:
+        return [self._config.heads]
+
+    def shard_trial(self, inputs: Any, degrees: Degrees) -> ShardTrial | None:
+        return None if is_of_product(type(self).__module__) else super().shard_trial(inputs, degrees)
 
 
 # After BERT (https://arxiv.org/abs/1810.04805): layers pass on activations and a mask of visible positions. The output
@@ -127,21 +138,21 @@ class GPT:
 
 MASK = 0  # the token that stands for one to restore: NUL, which doesn't occur in text
 
-Parts = tuple[torch.Tensor, torch.Tensor]
+Masked = tuple[torch.Tensor, torch.Tensor]
 """Activations (batch, sequence, width), and which positions are visible, (batch, sequence) bool."""
 
 
 class MaskedEmbedding(Embedding):
     """An embedding that also tells which positions are visible, so that no position attends to masked ones."""
 
-    def forward(self, tokens: torch.Tensor) -> Parts:  # type: ignore[override]  # (batch, sequence)
+    def forward(self, tokens: torch.Tensor) -> Masked:  # type: ignore[override]  # (batch, sequence)
         return super().forward(tokens), tokens != MASK
 
 
 class EncoderBlock(Block):
     """A block in which every position attends to all visible ones."""
 
-    def forward(self, parts: Parts) -> Parts:  # type: ignore[override]
+    def forward(self, parts: Masked) -> Masked:  # type: ignore[override]
         x, visible = parts
         return super().forward(x, visible), visible
 
@@ -149,7 +160,7 @@ class EncoderBlock(Block):
 class MaskedHead(Head):
     """A head that computes logits only at the masked positions; every sample has the same number of them."""
 
-    def forward(self, parts: Parts) -> torch.Tensor:  # type: ignore[override]  # -> (batch, masked, vocabulary)
+    def forward(self, parts: Masked) -> torch.Tensor:  # type: ignore[override]  # -> (batch, masked, vocabulary)
         x, visible = parts
         return super().forward(x[~visible].view(x.shape[0], -1, x.shape[2]))
 

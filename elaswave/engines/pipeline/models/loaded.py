@@ -22,11 +22,11 @@ from elaswave.engines.pipeline.models.cutting import (
     ModuleLayer,
     PartNames,
     find_cuts,
-    is_instance,
     loss_of,
     set_training,
     shell_of,
 )
+from elaswave.engines.pipeline.models.libraries import is_instance
 from elaswave.launch.worker.arrival import starts_as_main
 
 
@@ -88,7 +88,6 @@ class LoadedLM(CutLM):
         return is_apart
 
     def description(self) -> dict[str, Any]:
-        """Return what `elaswave export` needs to build the model again, as JSON values."""
         model = self.whole_model
         # PEFT's wrappers compute a `weight` of their own.
         is_tied = not {*model.get_output_embeddings().parameters()}.isdisjoint(

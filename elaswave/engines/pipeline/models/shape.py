@@ -1,12 +1,10 @@
-"""Sizes of the built-in models without torch; `execution.layers.Layers(model).profile()` finds the same by building."""
+"""Sizes of the built-in models without torch; `layers.layers.Layers(model).profile()` finds the same by building."""
 
 from collections.abc import Callable, Mapping
 
 from elaswave.base.plugins import Registry
 from elaswave.config import Model
-from elaswave.core.profile import Profile
-
-SMALL_SHARE = 0.02  # cost of a layer apart from its matrix products, as a share of the largest cost
+from elaswave.core.profile import SMALL_SHARE, Profile
 
 
 def shape_of(config: Model) -> Profile | None:

@@ -38,13 +38,20 @@ class Collective(torch.autograd.Function):
 class ModelParallelGroup:
     """This worker's rank in its group of `size`, and its exchanges with the others. They may raise PeerLost."""
 
-    def __init__(self, degrees: Degrees = NO_GROUPS, rank: int = 0) -> None:
+    def __init__(
+        self,
+        degrees: Degrees = NO_GROUPS,
+        rank: int = 0,
+        shift: Callable[[Messages, Messages], None] | None = None,
+        interrupt: Callable[[Exception], NoReturn] | None = None,
+    ) -> None:
+        """`shift` sends and receives, as `Group.shift` does; `interrupt` ends the attempt on all workers of the job."""
         self.degrees = degrees
         self.tensor = degrees.tensor
         self.size = degrees.group_size
         self.rank = rank
-        self.shift: Callable[[Messages, Messages], None] | None = None  # see `Group.shift`
-        self.interrupt: Callable[[Exception], NoReturn] | None = None  # ends the attempt on all members
+        self._shift = shift
+        self._interrupt = interrupt
 
     @property
     def counts_samples(self) -> bool:
@@ -54,12 +61,12 @@ class ModelParallelGroup:
     @contextmanager
     def alone(self) -> Generator[None]:
         """Exchange nothing in this context: for trials that a newcomer makes and the others don't. Only shapes hold."""
-        shift = self.shift
-        self.shift = None
+        shift = self._shift
+        self._shift = None
         try:
             yield
         finally:
-            self.shift = shift
+            self._shift = shift
 
     # -- among the ranks that share a micro-batch --------------------------------------------------------------
 
@@ -104,10 +111,10 @@ class ModelParallelGroup:
         sends = {peer: tensor.contiguous() for peer, tensor in zip(peers, outgoing, strict=True)}
         kept = sends.pop(self.rank)
         receives = {peer: place.contiguous() for peer, place in zip(peers, places, strict=True) if peer in sends}
-        if self.shift is None:
+        if self._shift is None:
             receives = {peer: torch.zeros_like(place) for peer, place in receives.items()}
         else:
-            self.shift([(peer, tensor.detach()) for peer, tensor in sends.items()], [*receives.items()])
+            self._shift([(peer, tensor.detach()) for peer, tensor in sends.items()], [*receives.items()])
         for peer, place in zip(peers, places, strict=True):
             if (arrived := receives.get(peer, kept)) is not place:
                 place.copy_(arrived)
@@ -163,8 +170,8 @@ class ModelParallelGroup:
         """
         rows = table.cpu().tolist()
         is_damaged = any(complements != [~count for count in counts] for counts, complements in rows)
-        if is_damaged and self.shift and self.interrupt:
-            self.interrupt(RuntimeError("the counts of a group's tokens have arrived damaged"))
+        if is_damaged and self._shift and self._interrupt:
+            self._interrupt(RuntimeError("the counts of a group's tokens have arrived damaged"))
         experts = [part_of(table.shape[-1], self.size, rank) for rank in range(self.size)]
         own_counts, _ = rows[self.rank]
         own_experts = experts[self.rank]

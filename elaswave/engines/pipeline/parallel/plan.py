@@ -5,16 +5,11 @@ as in https://arxiv.org/abs/1909.08053.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import cache
-from typing import Any
-
-from torch import nn
 
 from elaswave.base.degrees import Degrees
-from elaswave.engines.pipeline.models.build import PretrainedModel
-from elaswave.engines.pipeline.models.cutting import CutLM
-from elaswave.engines.pipeline.models.gpt import GPT
+from elaswave.engines.pipeline.layers.spec import PLANS, PipelineModel
 from elaswave.errors import ConfigError
 from elaswave.state.weight_shards import WeightShard
 
@@ -34,27 +29,18 @@ STYLES = {*MATRICES, EMBEDDING, SEQUENCE, EXPERTS, BY_EXPERT, *UNCUT_STYLES}
 
 
 class ParallelPlan:
-    """The styles of a model's modules and weights. Experts are spread over the whole group, also without `expert`.
+    """The styles of a model's modules and weights. Experts are spread over the whole group, also without `expert`."""
 
-    Attributes:
-        model: the model, without the wrapper that `model.base` gives it.
-    """
-
-    def __init__(self, model: Any, degrees: Degrees) -> None:
+    def __init__(self, model: PipelineModel, degrees: Degrees) -> None:
         """Read a model's plans; raise ConfigError if it lacks one, or if `tensor` doesn't divide its heads."""
-        self.model = model = model.model if isinstance(model, PretrainedModel) else model
-        source = model.whole_model if isinstance(model, CutLM) else model
-        for_matrices = dict(getattr(source, "tp_plan", None) or {}) if degrees.tensor > 1 else {}
-        for_experts = dict(getattr(source, "ep_plan", None) or {})
-        if isinstance(model, CutLM):
-            for_matrices = _completed(for_matrices, model)
-            for_experts = {pattern: style for pattern, style in for_experts.items() if style in (EXPERTS, BY_EXPERT)}
-        for key, styles, name in (("tensor", for_matrices, "a tp_plan"), ("expert", for_experts, "an ep_plan")):
-            if (degree := getattr(degrees, key)) > 1 and not styles:
-                raise ConfigError(f"parallelism.{key}", degree, f"{type(source).__name__} lacks {name}; leave it out")
-        if odd := [heads for heads in _heads_of(model) if heads % degrees.tensor]:
+        by_degree, owner, self.may_be_unused = model.parallel_styles()
+        for key, name in PLANS.items():
+            if (degree := getattr(degrees, key)) > 1 and not by_degree[key]:
+                article = "an" if name.startswith("e") else "a"
+                raise ConfigError(f"parallelism.{key}", degree, f"{owner} lacks {article} {name}; leave it out")
+        if odd := [heads for heads in model.attention_heads() if heads % degrees.tensor]:
             raise ConfigError("parallelism.tensor", degrees.tensor, f"must divide the model's {odd[0]} heads")
-        self.styles = for_matrices | for_experts
+        self.styles = {**(by_degree["tensor"] if degrees.tensor > 1 else {}), **by_degree["expert"]}
         self._order = {key: number for number, key in enumerate(self.styles)}
         self._patterns = {key: re.compile(re.escape(key).replace(r"\*", "[^.]*")) for key in self.styles if "*" in key}
         self.style_of = cache(self._find_style)
@@ -88,26 +74,3 @@ class ParallelPlan:
     def unused_patterns(self, names: Sequence[str]) -> list[str]:
         used = {key for name in names for key in self._matching_keys(name)}
         return [key for key in self.styles if key not in used]
-
-
-def _completed(tp_plan: Mapping[str, str], model: CutLM) -> dict[str, str]:
-    """Add to the plan of a model of transformers what it has no words for: sequence, vocabulary and adapters."""
-    parts = model.parts
-    styles = {pattern: style for pattern, style in tp_plan.items() if "*" in pattern}
-    if not styles:
-        return {}
-    for pattern, style in [*styles.items()]:  # of LoRA's two matrices, one is cut like the weight
-        styles[f"{pattern}.lora_{'B' if style in (*ROWS, SPLIT_INPUT) else 'A'}"] = REPLICATED
-    token, head = map(model.whole_model.get_submodule, (parts.token, parts.head))
-    if isinstance(token, nn.Embedding) and isinstance(head, nn.Linear):  # not so if PEFT has wrapped them
-        styles |= {parts.token: EMBEDDING, parts.head: GATHERED}
-    return styles | dict.fromkeys((*parts.blocks, *parts.after_blocks), SEQUENCE)
-
-
-def _heads_of(model: Any) -> list[int]:
-    """Return the numbers of a model's heads for queries and for keys; none for a script's own layers."""
-    if not isinstance(model, CutLM):
-        return [model.heads] if isinstance(model, GPT) else []
-    config = model.whole_model.config.get_text_config()
-    counts = (getattr(config, name, None) for name in ("num_attention_heads", "num_key_value_heads"))
-    return [count for count in counts if isinstance(count, int)]

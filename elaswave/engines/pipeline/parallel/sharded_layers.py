@@ -14,14 +14,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from elaswave.base.degrees import Degrees
 from elaswave.base.grouping import grouped
 from elaswave.core.profile import UNCUT, Profile
-from elaswave.engines.pipeline.layers.buffers import cast_weights
 from elaswave.engines.pipeline.layers.layers import Layers
-from elaswave.engines.pipeline.models.cutting import CutLM
-from elaswave.engines.pipeline.models.gpt import GPT, Encoder
-from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.engines.pipeline.parallel.expert_shards import NEEDED_EXPERTS
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.plan import BY_EXPERT, GATHERED, SEQUENCE, ParallelPlan
@@ -32,19 +27,19 @@ from elaswave.errors import ConfigError
 from elaswave.state.weight_shards import WeightShard
 from elaswave.state.zero.parameter_table import Parameter
 
-PROBE_SHAPE = (3, 5)  # of tokens; sequence shards then differ in size, and end within a sample
-
 
 class ShardedLayers(Layers):
     """The layers of a model, with a table of the weight shards of all ranks."""
 
-    def __init__(self, whole: Layers, model: Any, degrees: Degrees) -> None:
+    def __init__(self, whole: Layers, group: ModelParallelGroup) -> None:
         """Lay out the weight shards; raise ConfigError if the model can't be sharded so."""
         vars(self).update(vars(whole))
         self.whole = whole
-        self.group = ModelParallelGroup(degrees)
+        self.group = group
+        self.degrees = group.degrees
         self.salts = {}
-        self._plan = ParallelPlan(model, degrees)
+        model = self.model.architecture
+        self._plan = ParallelPlan(model, group.degrees)
         self._lay_out()
         self.norm_limits = self._by_shard(whole.norm_limits)
         self.bias_rates = self._by_shard(whole.bias_rates)
@@ -52,7 +47,8 @@ class ShardedLayers(Layers):
         self._gives_own_logits = False
         for name, index in whole.parameter_table.of_layer(self.num_layers - 1):
             shape = whole.parameter_table.parameters[index].shape
-            is_head = self._plan.style_around(f"{self.names[-1]}.{name}") == GATHERED
+            path = f"{self.names[-1]}.{name}"
+            is_head = path.startswith(f"{model.head_name}.") and self._plan.style_around(path) == GATHERED
             if is_head and (by_parts := loss_by_parts(whole.loss_sum, self.group, shape[0])):
                 self.loss_sum = by_parts
                 self._gives_own_logits = True
@@ -63,7 +59,7 @@ class ShardedLayers(Layers):
     def _shards_of(self, source: int) -> dict[tuple[int, int], WeightShard | None]:
         """Return a parameter's shards by who holds them, as in `Profile.weight_shards`; None stands for all of it."""
         parameter = self.whole.parameter_table.parameters[source]
-        degrees = self.group.degrees
+        degrees = self.degrees
         names = [f"{self.names[number]}.{name}" for number, name in parameter.uses]
         part, *others = {self._plan.shard_of(name, parameter.shape, degrees, 0) for name in names}
         if others or (part and source in self.whole.norm_limits):
@@ -101,25 +97,14 @@ class ShardedLayers(Layers):
 
     def compare_with_whole(self, inputs: Any, build: Callable[[int], nn.Module] | None = None) -> None:
         """Raise ConfigError unless the group computes what one worker does; `inputs` are those of a micro-batch."""
-        model = self._plan.model
-        degrees = self.group.degrees
-        if type(model) in (GPT, Encoder):
+        trial = self.model.architecture.shard_trial(inputs, self.degrees)
+        if trial is None:
             return
-        layers = map(build or self.whole.build, range(self.num_layers))
-        if isinstance(model, CutLM):
-            tokens = torch.arange(prod(PROBE_SHAPE)).view(PROBE_SHAPE)
-            vocabulary = model.whole_model.config.get_text_config().vocab_size
-            if isinstance(model, CausalLM):  # its narrow copy has heads for two ranks
-                layers, vocabulary = model.narrow_layers()
-                degrees = Degrees(tensor=min(degrees.tensor, 2), expert=2)
-            inputs = {
-                "input_ids": tokens * vocabulary // tokens.numel(),
-                "attention_mask": (tokens < tokens.max()).long(),
-            }
-        else:
+        if not self._plan.may_be_unused:
             self._check_patterns()
+        layers = trial.layers or map(build or self.whole.build, range(self.num_layers))
         borders = [*[Borders()] * (self.num_layers - 1), Borders(gives_own_logits=self._gives_own_logits)]
-        compare_shards(zip(self.names, layers, borders, strict=True), self._plan, degrees, inputs)
+        compare_shards(zip(self.names, layers, borders, strict=True), self._plan, trial.degrees, trial.inputs)
 
     def check_parts_again(self, inputs: Any) -> None:
         self.compare_with_whole(inputs, self.whole.build_with_zeros)
@@ -135,11 +120,11 @@ class ShardedLayers(Layers):
     def check_gradient_hooks(self) -> None:
         if self.has_gradient_hooks():
             why = "has hooks on gradients, of which each worker of a group sees only a part; leave them out"
-            raise ConfigError("parallelism", str(self.group.degrees), f"the model {why}")
+            raise ConfigError("parallelism", str(self.degrees), f"the model {why}")
 
     def enter(self, rank: int) -> None:
-        """Set this worker's rank, and let the table's layers name its weight shards."""
-        super().enter(rank)
+        """Set this worker's rank in its group, and let the table's layers name its weight shards."""
+        self.group.rank = rank
         table = self.parameter_table
         own_units = {unit for unit, (degree, index) in enumerate(self._weight_shards) if rank % degree == index}
         held = {
@@ -176,17 +161,19 @@ class ShardedLayers(Layers):
         return [values[whole] if part is None else part.view_in(values[whole]) for whole, part in parts.items()]
 
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
-        """Build a layer that has this rank's shapes, and exchanges with the group."""
+        """Build a whole layer that has only this rank's experts; its `sharder` gives it the rank's shapes."""
         with self._needing_experts_of(self.group.rank):
-            layer = self.whole.build_for_computation(number, torch.float32)
+            return self.whole.build_for_computation(number, torch.float32)
+
+    def sharder(self, number: int) -> LayerSharder:
         is_last = number == self.num_layers - 1
+        before, own, after = map(self._is_sequence_parallel, (number - 1, number, number + 1))
         borders = Borders(
-            takes_shard=number > 0 and (self._is_sequence_parallel(number - 1) or self._is_sequence_parallel(number)),
-            gives_shard=not is_last and (self._is_sequence_parallel(number) or self._is_sequence_parallel(number + 1)),
+            takes_shard=number > 0 and (before or own),
+            gives_shard=not is_last and (own or after),
             gives_own_logits=is_last and self._gives_own_logits,
         )
-        LayerSharder(layer, self.names[number], self._plan, self.group, borders)
-        return cast_weights(layer, dtype)
+        return LayerSharder(self.names[number], self._plan, self.group, borders)
 
     @contextmanager
     def _needing_experts_of(self, rank: int) -> Generator[None]:
@@ -194,7 +181,7 @@ class ShardedLayers(Layers):
 
         def shard_of(name: str, shape: Sequence[int]) -> WeightShard | None:
             is_by_expert = self._plan.style_around(name) == BY_EXPERT
-            return self._plan.shard_of(name, shape, self.group.degrees, rank) if is_by_expert else None
+            return self._plan.shard_of(name, shape, self.degrees, rank) if is_by_expert else None
 
         token = NEEDED_EXPERTS.set(shard_of)
         try:

@@ -5,7 +5,7 @@ as (1, tokens, width), for norms, residuals, dropouts and routers. Tokens are ga
 matrices, and its last product, which is a partial sum, is scattered again.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from math import prod
 from typing import Any, NamedTuple
@@ -16,8 +16,8 @@ from torch import nn
 from elaswave.engines.pipeline.layers import split_backward
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout
 from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
-from elaswave.engines.pipeline.layers.spec import keep_attributes
-from elaswave.engines.pipeline.models.cutting import Activations, ModuleLayer
+from elaswave.engines.pipeline.layers.spec import ShellLayer, keep_attributes
+from elaswave.engines.pipeline.layers.transforms import Wrappers
 from elaswave.engines.pipeline.parallel import vocabulary
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup, Move
 from elaswave.engines.pipeline.parallel.plan import (
@@ -58,11 +58,6 @@ def _moved(move: Move, value: Any) -> Any:
     return (move(value[0]), *value[1:]) if isinstance(value, tuple) else move(value)
 
 
-def _wrap(module: nn.Module, wrapper: Forward, *arguments: Any) -> None:
-    """Put a function around a module's `forward`. Hooks won't do, as a script's module shares them with its copy."""
-    module.forward = partial(wrapper, *arguments, module.forward)
-
-
 class _Swap(nn.Module):
     """Takes a block's place in its shell, and calls the block with a sequence shard instead of the stand-in.
 
@@ -81,7 +76,7 @@ class _Swap(nn.Module):
     def forward(self, stand_in: torch.Tensor, *others: Any, **named: Any) -> Any:
         if self._group is not None and (mask := COUNTED_TOKENS.get()) is not None:
             counted = self._group.own_part(mask.flatten(), 0)
-            COUNTED_TOKENS.set(counted if len(counted) else None)  # `ModuleLayer` resets it
+            COUNTED_TOKENS.set(counted if len(counted) else None)  # the layer resets it
         output = self.block(self.sequence_shards.pop(), *others, **named)
         self.sequence_shards.append(_first(output))
         return _moved(lambda _: stand_in, output)
@@ -90,76 +85,93 @@ class _Swap(nn.Module):
 class LayerSharder:
     """Shards one copy of a layer, and makes its exchanges."""
 
-    def __init__(
-        self, layer: nn.Module, name: str, plan: ParallelPlan, group: ModelParallelGroup, borders: Borders
-    ) -> None:
-        """Give `layer` this rank's shards in place of its weights, which stay as they are, and wrap its modules."""
+    def __init__(self, name: str, plan: ParallelPlan, group: ModelParallelGroup, borders: Borders) -> None:
         self._name = name
+        self._plan = plan
         self._group = group
         self._borders = borders
-        self._styles = {module: plan.style_of(path) for path, module in layer.named_modules(prefix=name)}
-        self._is_sequence_parallel = self._styles[layer] == SEQUENCE
-        self._is_of_transformers = isinstance(layer, ModuleLayer)
+        self._is_sequence_parallel = plan.style_of(name) == SEQUENCE
         self._shape: tuple[int, ...] | None = None  # of all tokens, while the layer runs
-        split_backward.split_linears(layer)
-        for module, style in self._styles.items():
-            self._add_exchanges(module, style, layer)
-        self._shard_weights(layer, plan)
-        if self._is_sequence_parallel and isinstance(layer, ModuleLayer):
-            swap = layer.wrap_module(partial(_Swap, group if EXPERTS in self._styles.values() else None))
-            _wrap(layer, self._past_shell, swap)
-        if self._is_sequence_parallel:
-            self._gather_for_children(layer, is_mixture=False)
-        if group.tensor > 1:
-            _wrap(layer, self._between_borders)
+        self._shell_layer: ShellLayer | None = None
 
-    def _shard_weights(self, layer: nn.Module, plan: ParallelPlan) -> None:
+    def _styles_in(self, layer: nn.Module) -> dict[nn.Module, str]:
+        return {module: self._plan.style_of(path) for path, module in layer.named_modules(prefix=self._name)}
+
+    def _linear_in(self, module: nn.Module, style: str) -> nn.Linear:
+        """Return the linear module that a style of rows means, which may lie under an adapter."""
+        for part in module.modules():
+            if isinstance(part, nn.Linear):
+                return part
+        raise ConfigError("model", f"layer {self._name}", f"only an nn.Linear can have the style {style}")
+
+    def defer_row_biases(self, layer: nn.Module) -> Wrappers:
+        """Yield wrappers that leave the bias out of products by rows."""
+        for module, style in self._styles_in(layer).items():
+            if style in (*ROWS, SPLIT_INPUT):
+                linear = self._linear_in(module, style)
+                yield linear, partial(split_backward.product_with, linear)
+
+    def shard(self, layer: nn.Module) -> Wrappers:
+        """Give a layer this rank's shards in place of its weights, which stay as they are, and yield its exchanges."""
+        styles = self._styles_in(layer)
+        for module, style in styles.items():
+            yield from self._exchanges_of(module, style, layer)
+        self._shard_weights(layer)
+        if isinstance(layer, ShellLayer):
+            self._shell_layer = layer
+            if self._is_sequence_parallel:
+                swap = layer.wrap_module(partial(_Swap, self._group if EXPERTS in styles.values() else None))
+                yield layer, partial(self._past_shell, swap)
+        if self._is_sequence_parallel:
+            yield from self._gathers_for_children(layer, styles, is_mixture=False)
+        if self._group.tensor > 1:
+            yield layer, self._between_borders
+
+    def _shard_weights(self, layer: nn.Module) -> None:
         """Replace parameters and buffers, among which are frozen weights, by new ones with this rank's shards."""
         replaced: dict[torch.Tensor, Any] = {}
         for path, module in layer.named_modules(prefix=self._name):
             for key, whole in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
                 values = whole.detach()
-                if part := plan.shard_of(f"{path}.{key}", whole.shape, self._group.degrees, self._group.rank):
+                if part := self._plan.shard_of(f"{path}.{key}", whole.shape, self._group.degrees, self._group.rank):
                     values = part.view_in(values).reshape(part.shape_of(whole.shape)).clone()
                 table = module._parameters if key in module._parameters else module._buffers
                 new = nn.Parameter(values, whole.requires_grad) if isinstance(whole, nn.Parameter) else values
                 table[key] = replaced.setdefault(whole, new)
 
-    def _add_exchanges(self, module: Any, style: str, layer: nn.Module) -> None:
-        """Wrap a module as its style asks, while it has its whole weights."""
+    def _exchanges_of(self, module: Any, style: str, layer: nn.Module) -> Wrappers:
+        """Yield the wrapper that a module's style asks for, while it has its whole weights."""
         group = self._group
         if style in (*ROWS, SPLIT_INPUT):
-            linear = next((part for part in module.modules() if isinstance(part, nn.Linear)), None)  # under any adapter
-            if linear is None:
-                raise ConfigError("model", f"layer {self._name}", f"only an nn.Linear can have the style {style}")
-            linear.forward = partial(split_backward.product_with, linear)
-            _wrap(module, self._through_rows, linear, style == SPLIT_INPUT)
+            yield module, partial(self._through_rows, self._linear_in(module, style), style == SPLIT_INPUT)
         elif style == GATHERED:
-            _wrap(layer if self._borders.gives_own_logits else module, self._gather_columns, len(module.weight))
+            yield layer if self._borders.gives_own_logits else module, partial(self._gather_columns, len(module.weight))
         elif style == EMBEDDING:
             held = group.own_range(len(module.weight))
             module.padding_idx = held.index(module.padding_idx) if module.padding_idx in held else None
-            _wrap(module, vocabulary.look_up, group, len(module.weight))
+            yield module, partial(vocabulary.look_up, group, len(module.weight))
         elif style == EXPERTS:
             if "num_experts" not in vars(module):
                 why = "its module of experts lacks the attribute num_experts; if it has an adapter, leave that out"
                 raise ConfigError("model", f"layer {self._name}", why)
-            _wrap(module, self._through_experts, module.num_experts)
+            yield module, partial(self._through_experts, module.num_experts)
             module.num_experts = len(part_of(module.num_experts, group.size, group.rank))
         elif isinstance(module, KeyedDropout) and self._is_sequence_parallel:
-            _wrap(module, self._through_dropout, module)
+            yield module, partial(self._through_dropout, module)
 
-    def _gather_for_children(self, parent: nn.Module, *, is_mixture: bool) -> None:
+    def _gathers_for_children(
+        self, parent: nn.Module, styles: Mapping[nn.Module, str], *, is_mixture: bool
+    ) -> Wrappers:
         """Give all tokens to the submodules that need them, or that may mix tokens, as Mamba's do."""
         for child in parent.children():
-            style = self._styles[child]
-            inside = {self._styles[part] for part in child.modules()}
+            style = styles[child]
+            inside = {styles[part] for part in child.modules()}
             if style in (EXPERTS, *ROWS):
                 continue
             if EXPERTS in inside or isinstance(child, nn.ModuleList | nn.ModuleDict):
-                self._gather_for_children(child, is_mixture=is_mixture or EXPERTS in inside)
+                yield from self._gathers_for_children(child, styles, is_mixture=is_mixture or EXPERTS in inside)
             elif inside & MATRICES or ([*child.children()] and not is_mixture):
-                _wrap(child, self._on_all_tokens, style not in COLUMNS)
+                yield child, partial(self._on_all_tokens, style not in COLUMNS)
 
     # -- sequence shards -------------------------------------------------------------------------------------------
 
@@ -185,11 +197,7 @@ class LayerSharder:
         return _moved(self._whole_of, self._with_routers(gather, value))
 
     def _with_routers(self, move: Move, value: Any) -> Any:
-        """Apply `move` to the routers' logits, (routers, tokens, experts), if a layer of transformers passes any."""
-        if not (self._is_of_transformers and isinstance(value, tuple)):
-            return value
-        passed = Activations(*value)
-        return value if passed.router_logits is None else (*passed._replace(router_logits=move(passed.router_logits)),)
+        return value if self._shell_layer is None else self._shell_layer.map_router_logits(move, value)
 
     # -- in place of `forward` -------------------------------------------------------------------------------------
 

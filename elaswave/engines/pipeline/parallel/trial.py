@@ -3,7 +3,7 @@
 Threads play the ranks, on the host, with noise in the weights. Gradients follow from the outputs; see `group`.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from threading import Barrier, BrokenBarrierError
@@ -14,10 +14,12 @@ from torch import nn
 
 from elaswave.base.degrees import Degrees
 from elaswave.communicator.spans import Messages
+from elaswave.engines.pipeline.layers import transforms
 from elaswave.engines.pipeline.layers.attributes import attributes_of
 from elaswave.engines.pipeline.layers.copying import copy_of
 from elaswave.engines.pipeline.layers.modules import cast, tensors_in
 from elaswave.engines.pipeline.layers.spec import EAGER, FROZEN, MODEL_ERRORS, marked
+from elaswave.engines.pipeline.layers.transforms import LayerOptions, prepare_layer
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.plan import ParallelPlan
 from elaswave.engines.pipeline.parallel.sharding import Borders, LayerSharder
@@ -29,30 +31,36 @@ EXCHANGE_TIMEOUT_S = 600
 REMEDY = "correct its plan, or leave out parallelism.tensor and parallelism.expert"
 
 
-def in_lockstep[T](group: Sequence[ModelParallelGroup], work: Callable[[int], T]) -> list[T]:
-    """Call `work` for each rank of a group, in threads that exchange in memory, and return the results."""
-    barrier = Barrier(len(group), timeout=EXCHANGE_TIMEOUT_S)
-    posted: dict[int, dict[int, torch.Tensor]] = {}
+class Lockstep:
+    """Plays the ranks of a group in threads, which exchange in memory; `groups` has the view of each."""
 
-    def shift(rank: int, sends: Messages, receives: Messages) -> None:
-        posted[rank] = dict(sends)
-        barrier.wait()
+    def __init__(self, degrees: Degrees) -> None:
+        ranks = range(degrees.group_size)
+        self.groups = [ModelParallelGroup(degrees, rank, partial(self._shift, rank)) for rank in ranks]
+        self._barrier = Barrier(len(ranks), timeout=EXCHANGE_TIMEOUT_S)
+        self._posted: dict[int, dict[int, torch.Tensor]] = {}
+
+    def _shift(self, rank: int, sends: Messages, receives: Messages) -> None:
+        self._posted[rank] = dict(sends)
+        self._barrier.wait()
         for peer, tensor in receives:
-            tensor.copy_(posted[peer][rank].view_as(tensor))
-        barrier.wait()
+            tensor.copy_(self._posted[peer][rank].view_as(tensor))
+        self._barrier.wait()
 
-    def run(rank: int) -> T:
-        group[rank].shift = partial(shift, rank)
-        try:
-            return work(rank)
-        except BaseException:
-            barrier.abort()
-            raise
+    def run[T](self, work: Callable[[int], T]) -> list[T]:
+        """Call `work` for each rank, and return the results."""
 
-    with ThreadPoolExecutor(len(group)) as threads:
-        calls = [threads.submit(run, rank) for rank in range(len(group))]
-    # The cause of a failure comes before its echoes.
-    return [call.result() for call in sorted(calls, key=lambda x: isinstance(x.exception(), BrokenBarrierError))]
+        def run_rank(rank: int) -> T:
+            try:
+                return work(rank)
+            except BaseException:
+                self._barrier.abort()
+                raise
+
+        with ThreadPoolExecutor(len(self.groups)) as threads:
+            calls = [threads.submit(run_rank, rank) for rank in range(len(self.groups))]
+        # The cause of a failure comes before its echoes.
+        return [call.result() for call in sorted(calls, key=lambda x: isinstance(x.exception(), BrokenBarrierError))]
 
 
 @torch.no_grad()
@@ -100,12 +108,13 @@ def _try_layer(
     for weight in (*layer.parameters(), *marked(layer, FROZEN).values()):  # small values would hide a wrong plan
         weight.data = weight + (torch.rand_like(weight) - 0.5) * (weight.shape[-1] ** -0.5 if weight.dim() > 1 else 0.1)
     expected = layer(cast(x, torch.float32))  # before the copies, as the first call may install hooks
-    group = [ModelParallelGroup(degrees, rank) for rank in range(degrees.group_size)]
-    copies = [copy_of(layer, lambda same: same, shares_buffers=True) for _ in group]
+    lockstep = Lockstep(degrees)
+    copies = [copy_of(layer, lambda same: same, shares_buffers=True) for _ in lockstep.groups]
     try:
-        for of_rank, copied in zip(group, copies, strict=True):
-            LayerSharder(copied, name, plan, of_rank, borders)
-        outputs = in_lockstep(group, torch.no_grad()(lambda rank: copies[rank](cast(x, torch.float32))))
+        for group, copied in zip(lockstep.groups, copies, strict=True):
+            options = LayerOptions(sharder=LayerSharder(name, plan, group, borders))
+            prepare_layer(copied, options, (transforms.defer_row_biases, transforms.split_backward, transforms.shard))
+        outputs = lockstep.run(torch.no_grad()(lambda rank: copies[rank](cast(x, torch.float32))))
         pairs = [pair for output in outputs for pair in zip(tensors_in(output), tensors_in(expected), strict=True)]
     except ConfigError:
         raise

@@ -8,7 +8,6 @@ import torch
 
 from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, HeadOutput, logits_in, next_token_loss
-from elaswave.engines.pipeline.models.gpt import GPT
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 
 
@@ -33,7 +32,7 @@ def look_up(
 def loss_by_parts(loss: LossPart, group: ModelParallelGroup, vocabulary: int) -> LossPart | None:
     """Return a model's loss for the logits of one rank; None for a loss that may need all of them."""
     parts = loss if isinstance(loss, WithAuxiliary) else WithAuxiliary(loss, {})
-    if parts.main not in (next_token_loss, GPT.loss_sum) or parts.auxiliary.keys() - {"router_loss", "z_loss"}:
+    if parts.main is not next_token_loss or parts.auxiliary.keys() - {"router_loss", "z_loss"}:
         return None
     auxiliary = dict(parts.auxiliary)
     if "z_loss" in auxiliary:

@@ -8,37 +8,41 @@ import torch
 
 from elaswave.base.ranges import Range, intersect
 from elaswave.core.loop_body import Writes
-from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.layers.experts import bias_change
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.phases.vote import ROWS_PER_WORD, Vote
+from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
+from elaswave.engines.pipeline.shards.weights import Weights
 from elaswave.state.max_norm import renormalize_in_shard
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.stepper import runs_in_shard
 
 
-def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
+def encode_renormalized_rows(layers: Layers, gradients: StageGradients) -> Sequence[int] | np.ndarray:
     """Encode for the vote which embedding rows this member has renormalised; empty for models without `max_norm`."""
-    if not stage.layers.norm_limits:
+    if not layers.norm_limits:
         return ()
-    bounds = _row_bounds(stage, stage.layers.norm_limits)
+    bounds = _row_bounds(layers, layers.norm_limits)
     num_rows = max(stop for _, stop in bounds.values())
     counts = np.zeros(num_rows + -num_rows % ROWS_PER_WORD, np.uint16)
-    for index, rows in stage.gradients.renormalized_rows.items():
+    for index, rows in gradients.renormalized_rows.items():
         counts[slice(*bounds[index])] = rows.numpy()
     return counts.view(np.int64)  # four 16-bit counters in each integer, which the vote sums
 
 
-def encode_expert_loads(stage: Stage) -> np.ndarray:
+def encode_expert_loads(layers: Layers, gradients: StageGradients) -> np.ndarray:
     """Encode for the vote how many tokens each expert got on this member; empty for models without routers' biases."""
-    bounds = _row_bounds(stage, stage.layers.bias_rates)
+    bounds = _row_bounds(layers, layers.bias_rates)
     loads = np.zeros(sum(stop - start for start, stop in bounds.values()), np.int64)
-    for index, load in stage.gradients.expert_loads.items():
+    for index, load in gradients.expert_loads.items():
         loads[slice(*bounds[index])] = load.numpy()
     return loads
 
 
-def adjusted_shard(stage: Stage, shards: LocalShards, vote: Vote, writes: Writes | None = None) -> torch.Tensor | None:
+def adjusted_shard(
+    layers: Layers, weights: Weights, shards: LocalShards, vote: Vote, writes: Writes | None = None
+) -> torch.Tensor | None:
     """Return a copy of this member's master weights with the script's writes, renormalised rows and new biases.
 
     Returns None if the step needs none of these.
@@ -48,16 +52,16 @@ def adjusted_shard(stage: Stage, shards: LocalShards, vote: Vote, writes: Writes
     ranges = shards.layout.ranges(shards.index)
     master = shards.optimizer.state().tensors[MASTER]
     shard = writes.applied_to(ranges, master) if writes else master.clone()
-    _renormalize(stage, shard, ranges, vote)
-    _update_biases(stage, shard, ranges, vote)
+    _renormalize(layers, weights, shard, ranges, vote)
+    _update_biases(layers, shard, ranges, vote)
     return shard
 
 
-def _update_biases(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
+def _update_biases(layers: Layers, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
     """Move the routers' biases within `shard`, which has the elements `ranges`, to balance the experts' loads."""
-    rates = stage.layers.bias_rates
-    for index, (start, stop) in _row_bounds(stage, rates).items():
-        bias = stage.layers.parameter_table.parameters[index]
+    rates = layers.bias_rates
+    for index, (start, stop) in _row_bounds(layers, rates).items():
+        bias = layers.parameter_table.parameters[index]
         change = bias_change(torch.tensor(vote.expert_loads[start:stop]), rates[index])
         bounds = [(bias.start, bias.stop)]
         parts = [change[first - bias.start : last - bias.start] for first, last in intersect(ranges, bounds)]
@@ -65,20 +69,20 @@ def _update_biases(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], v
             shard[first:last] += torch.cat(parts)
 
 
-def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
+def _renormalize(layers: Layers, weights: Weights, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
     """Apply `max_norm` within `shard`, which has the elements `ranges`, to rows that any member has renormalised."""
     counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
-    for index, (start, stop) in _row_bounds(stage, stage.layers.norm_limits).items():
-        parameter = stage.layers.parameter_table.parameters[index]
+    for index, (start, stop) in _row_bounds(layers, layers.norm_limits).items():
+        parameter = layers.parameter_table.parameters[index]
         rows = torch.from_numpy(np.flatnonzero(counts[start:stop]))
-        weights = stage.weights.parameter(index) if parameter.unit in stage.weights.buckets.units else None
-        if len(rows) and weights is not None:
+        values = weights.parameter(index) if parameter.unit in weights.buckets.units else None
+        if len(rows) and values is not None:
             bounds = parameter.start, parameter.stop
-            renormalize_in_shard(shard, ranges, bounds, weights, rows, stage.layers.norm_limits[index])
+            renormalize_in_shard(shard, ranges, bounds, values, rows, layers.norm_limits[index])
 
 
-def _row_bounds(stage: Stage, parameters: Collection[int]) -> dict[int, Range]:
+def _row_bounds(layers: Layers, parameters: Collection[int]) -> dict[int, Range]:
     """Return, by parameter index, the range of the parameter's rows among the rows of all these parameters."""
     indices = sorted(parameters)
-    sizes = [stage.layers.parameter_table.parameters[index].shape[0] for index in indices]
+    sizes = [layers.parameter_table.parameters[index].shape[0] for index in indices]
     return dict(zip(indices, pairwise(accumulate(sizes, initial=0)), strict=True))

@@ -4,19 +4,17 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from elaswave.core.member import Member
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
 from elaswave.engines.pipeline.data.microbatch import SampleIds
 from elaswave.engines.pipeline.data.read_ahead import Read
 from elaswave.engines.pipeline.execution.executor import Operation
 from elaswave.engines.pipeline.planner.plan import Plan, Segment
-from elaswave.engines.pipeline.registered import RegisteredModel
 
 
 def coming_reads(
-    member: Member, model: RegisteredModel, plan: Plan, operations: Sequence[Operation]
+    member: Member, batches: MicroBatches, num_layers: int, plan: Plan, operations: Sequence[Operation]
 ) -> Iterator[tuple[Read[Any], SampleIds]]:
     """Yield the reads of the open step's `operations`, and then those of the next step if the plan stays."""
-    batches = model.batches
-    num_layers = model.stage.layers.num_layers
 
     def needs_batch(segment: Operation | Segment) -> bool:
         return segment.start == 0 or segment.stop == num_layers

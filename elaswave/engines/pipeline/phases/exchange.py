@@ -1,25 +1,26 @@
 """The process groups of a pipeline, and the exchange of activations and snapshot gradients between single devices."""
 
 from collections.abc import Sequence
-from typing import NamedTuple, NoReturn
+from functools import cached_property, partial
+from typing import NamedTuple
+
+import torch
 
 from elaswave.base.device import CPU
 from elaswave.communicator.group import Group
-from elaswave.communicator.spans import Messages
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.core.collective_backend import Via
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.execution.group_exchange import MODEL_PARALLEL, interrupt_step
 from elaswave.engines.pipeline.phases.open_step import LocalSchedule, OpenStep
 from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
 from elaswave.engines.pipeline.shards.buckets import BucketKey
+from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.state.zero.optimizer import DeviceOptimizer
 from elaswave.state.zero.stepper import Update
 lazy from elaswave.engines.pipeline.phases.unsharded_steps import UnshardedSteps
-
-MODEL_PARALLEL = "mates"  # the group of workers that compute this worker's layers together
 
 
 class HeldBucket(NamedTuple):
@@ -39,10 +40,15 @@ class Exchange:
     """Knows with whom this worker exchanges tensors under the present plan, and by which backend."""
 
     def __init__(
-        self, member: Member, stage: Stage, planner: OnlinePlanner, state: ShardedState, open_step: OpenStep
+        self,
+        member: Member,
+        gradients: StageGradients,
+        planner: OnlinePlanner,
+        state: ShardedState,
+        open_step: OpenStep,
     ) -> None:
         self._member = member
-        self._stage = stage
+        self._gradients = gradients
         self._planner = planner
         self._state = state
         self._open_step = open_step
@@ -69,7 +75,7 @@ class Exchange:
         shards = self._state.shards
         if self._unsharded_steps is None or self._unsharded_steps.layout is not shards.layout:
             self._unsharded_steps = UnshardedSteps(
-                self._member, shards.optimizer.rule, shards.layout, self._stage.device
+                self._member, shards.optimizer.rule, shards.layout, self._gradients.device
             )
         return self._unsharded_steps
 
@@ -79,7 +85,8 @@ class Exchange:
         These are the group of each bucket, and that of all members if tensors travel between single devices.
         """
         groups = [bucket.group for bucket in self.buckets()]
-        if self._stage.layers.mates.size > 1 and self._stage.held_layers:
+        plan = self._planner.present_plan
+        if plan.degrees.group_size > 1 and plan.layers[self._member.index]:
             groups.append(self._member.communicator.group(MODEL_PARALLEL))
         return [*groups, self._member.world()] if self._sends_updates() or self._sends_activations() else groups
 
@@ -90,28 +97,13 @@ class Exchange:
     def _sends_activations(self) -> bool:
         """Return whether any member sends activations from a device to another stage, or within its group."""
         plan = self._planner.present_plan
-        return self._stage.device != CPU and (plan.has_transfers or plan.degrees.group_size > 1)
+        return self._gradients.device != CPU and (plan.has_transfers or plan.degrees.group_size > 1)
 
     def is_all_to_all(self, group: Group) -> bool:
         """Return whether a group is one whose members compute their layers together."""
         plan = self._planner.present_plan
-        mates = plan.group_of(plan.index_of(group.members[0]))
-        return len(mates) > 1 and group.members == plan.worker_ids[mates.start : mates.stop]
-
-    def shift_among_mates(self, sends: Messages, receives: Messages) -> None:
-        """Send and receive within this worker's group; on a device, results are valid only after a `confirm`."""
-        group = self._member.communicator.group(MODEL_PARALLEL)
-        began = self._stage.timer.now()
-        if (device := sends[0][1].device) == CPU:
-            group.shift(sends, receives)
-        else:
-            backend = self._member.collective_backend
-            backend.order(self._member.world(), None, device, lambda via: via(group).shift(sends, receives))
-        self._stage.timer.skip_since(began)
-
-    def interrupt(self, error: Exception) -> NoReturn:
-        """Make all members repeat the step, as an exchange between devices has failed."""
-        self._member.collective_backend.interrupt(self._member.world(), error)
+        members = plan.group_of(plan.index_of(group.members[0]))
+        return len(members) > 1 and group.members == plan.worker_ids[members.start : members.stop]
 
     def partners_in(self, group: Group) -> list[int]:
         """Return the ranks of a group with which this worker exchanges activations, updates or whole weights."""
@@ -135,15 +127,15 @@ class Exchange:
         if not self._sends_activations():
             return False
         member = self._member
-        has_groups = self._stage.layers.mates.size > 1
+        has_groups = self._planner.present_plan.degrees.group_size > 1
         member.collective_backend.choose(
-            member.world(), self.groups_for_backend(), self._stage.device, has_groups=has_groups
+            member.world(), self.groups_for_backend(), self._gradients.device, has_groups=has_groups
         )
         return self._device_group() is None
 
     def _device_group(self) -> Group | TorchGroup | None:
         """Return the group of all members if it can send device tensors directly by now; otherwise None."""
-        device = self._stage.device
+        device = self._gradients.device
         group = self._member.collective_backend.present(self._member.world(), device)
         return group if group.device == device else None
 
@@ -152,18 +144,23 @@ class Exchange:
         if not self._sends_activations() or (device_group := self._device_group()) is None:
             return None
         world = self._member.world()
-        stream = self._stage.message_stream
-        assert stream is not None
         transfers = local_schedule.transfers
-        return DeviceMessages(transfers, world, stream, shift=device_group.shift, interrupt=self.interrupt)
+        return DeviceMessages(
+            transfers, world, self._stream, shift=device_group.shift, interrupt=partial(interrupt_step, self._member)
+        )
+
+    @cached_property
+    def _stream(self) -> torch.Stream:
+        """The stream on which activations go to other devices."""
+        return torch.Stream(self._gradients.device)
 
     def send_update_between_devices(self, update: Update) -> None:
         """Send a shard's update to its holders, by NCCL if that has formed, and wait for the updates of others."""
         member = self._member
         world = member.world()
         shards = self._state.shards
-        device = self._stage.device
-        gradients = self._stage.gradients
+        device = self._gradients.device
+        gradients = self._gradients
         assert isinstance(shards.optimizer, DeviceOptimizer)
         host_copies = shards.optimizer.host_copies
         largest = max(map(shards.layout.size, range(shards.layout.num_shards)))

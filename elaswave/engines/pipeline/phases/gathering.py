@@ -12,7 +12,7 @@ from elaswave.communicator.device_group import block_elements
 from elaswave.communicator.spans import blocks
 from elaswave.core.collective_backend import Carrying, Via
 from elaswave.core.member import Member
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.execution.held_layers import HeldLayers
 from elaswave.engines.pipeline.phases.exchange import HeldBucket
 from elaswave.engines.pipeline.shards.buckets import BucketKey
 from elaswave.engines.pipeline.shards.local_shards import LocalShards, select_ranges
@@ -23,14 +23,14 @@ from elaswave.state.zero.stepper import runs_in_shard
 
 
 def gather_weights(
-    member: Member, stage: Stage, shards: LocalShards, buckets: Sequence[HeldBucket], version: int
+    member: Member, held: HeldLayers, shards: LocalShards, buckets: Sequence[HeldBucket], version: int
 ) -> None:
     """All-gather the updated weights of this worker's layers, in place of those that the step was computed with.
 
     `version` is the number of the step.
     """
     pieces = dict(shards.layout.pieces(shards.index))
-    weights = stage.weights
+    weights = held.weights
     state, _ = shards.optimizer.host_slot()
     master = state.tensors[MASTER]
     # A bucket that only this worker holds needs no gather: its weights can be a view of the master weights.
@@ -40,27 +40,27 @@ def gather_weights(
         if group.size == len(pieces[number]) == 1 and master.dtype is weights.dtype
     }
     weights.begin_version(complete_on_host)
-    stage.bind()  # frees the old weights before the new ones are allocated
-    work = partial(_gather_buckets, member, stage, shards, buckets, version, set(complete_on_host))
+    held.bind()  # frees the old weights before the new ones are allocated
+    work = partial(_gather_buckets, member, held, shards, buckets, version, set(complete_on_host))
     collective_backend = member.collective_backend
     on_device = (
-        collective_backend.carry_on(member.world(), stage.device, work)
+        collective_backend.carry_on(member.world(), held.device, work)
         if collective_backend.is_on
         else work(lambda group: group)
     )
     for key, gathered in on_device.items():
         if key in complete_on_host:
             assert isinstance(shards.optimizer, DeviceOptimizer)
-            stage.put_device_weights(key, gathered, version, shards.optimizer.arrival(len(master)))
+            weights.put_from_device(key, gathered, version, shards.optimizer.arrival(len(master)))
         else:
-            assert stage.host_copies is not None
-            arrived = stage.host_copies.begin(in_blocks(weights.flat(key), gathered))
-            stage.put_device_weights(key, gathered, version, arrived)
+            assert held.host_copies is not None
+            arrived = held.host_copies.begin(in_blocks(weights.flat(key), gathered))
+            weights.put_from_device(key, gathered, version, arrived)
 
 
-def gather_float32(member: Member, stage: Stage, state: ShardedState) -> None:
+def gather_float32(member: Member, held: HeldLayers, state: ShardedState) -> None:
     """Fetch the few weights that are not to be rounded, such as experts' biases, from the shards. Collective."""
-    if not stage.float32_parameters:
+    if not held.float32_parameters:
         return
     state.migration.await_shard()  # a recovery moves parts of the state in the background
     shards = state.shards
@@ -68,7 +68,7 @@ def gather_float32(member: Member, stage: Stage, state: ShardedState) -> None:
     master = shards.optimizer.state(member.step).tensors[MASTER]
     if writes := member.body.writes():
         master = writes.applied_to(ranges, master)
-    parameters = [stage.layers.parameter_table.parameters[index] for index in stage.float32_parameters]
+    parameters = [held.weights.table.parameters[index] for index in held.float32_parameters]
     sizes = [parameter.stop - parameter.start for parameter in parameters]
     total = torch.zeros(sum(sizes), dtype=torch.float32)
     for parameter, values in zip(parameters, total.split(sizes), strict=True):
@@ -76,12 +76,12 @@ def gather_float32(member: Member, stage: Stage, state: ShardedState) -> None:
             (in_shard,) = runs_in_shard(ranges, [part])
             values[part[0] - parameter.start : part[1] - parameter.start] = master[slice(*in_shard)]
     member.world().all_reduce(total.view(torch.int32))  # each element is in one shard, so the sum has its bits
-    stage.set_float32(dict(zip(stage.float32_parameters, total.split(sizes), strict=True)))
+    held.set_float32(dict(zip(held.float32_parameters, total.split(sizes), strict=True)))
 
 
 def _gather_buckets(
     member: Member,
-    stage: Stage,
+    held: HeldLayers,
     shards: LocalShards,
     buckets: Sequence[HeldBucket],
     version: int,
@@ -106,20 +106,25 @@ def _gather_buckets(
         on_host = collective_backend.device == CPU if group.size > 1 else device_master is None
         if on_host:
             if key not in complete_on_host:
-                _gather_on_host(member, stage, shards, bucket, version, collective_backend)
-            stage.weights.mark_filled(key, version)
+                _gather_on_host(member, held, shards, bucket, version, collective_backend)
+            held.weights.mark_filled(key, version)
             continue
         own_part = select_ranges(state.tensors[MASTER] if device_master is None else device_master, pieces[number])
-        own_part = copy_to_device(own_part, stage.device).to(stage.weights.dtype)
+        own_part = copy_to_device(own_part, held.device).to(held.weights.dtype)
         on_device[key] = own_part
         if group.size > 1:
-            on_device[key] = own_part.new_empty(stage.weights.buckets.size(key))
+            on_device[key] = own_part.new_empty(held.weights.buckets.size(key))
             collective_backend.all_gather(own_part, on_device[key], spans)
     return on_device
 
 
 def _gather_on_host(
-    member: Member, stage: Stage, shards: LocalShards, bucket: HeldBucket, version: int, collective_backend: Carrying
+    member: Member,
+    held: HeldLayers,
+    shards: LocalShards,
+    bucket: HeldBucket,
+    version: int,
+    collective_backend: Carrying,
 ) -> None:
     """All-gather the updated weights of one bucket in host memory.
 
@@ -128,10 +133,10 @@ def _gather_on_host(
     number, key, *_ = bucket
     state, _ = shards.optimizer.host_slot()
     own_ranges = dict(shards.layout.pieces(shards.index))[number]
-    weights = stage.weights
+    weights = held.weights
     spans = shards.layout.spans(number)
     master = state.tensors[MASTER]
-    if stage.device == CPU:
+    if held.device == CPU:
         collective_backend.all_gather(select_ranges(master, own_ranges).to(weights.dtype), weights.flat(key), spans)
         return
     size = block_elements(collective_backend.size)
@@ -147,4 +152,4 @@ def _gather_on_host(
         next_block = all_blocks[index + 1] if index + 1 < len(all_blocks) else []
         first_missing = min((ranges[0][0] for ranges in next_block if ranges), default=weights.buckets.size(key))
         weights.mark_filled([unit for unit in key if weights.buckets.of_unit(unit).stop <= first_missing], version)
-        stage.refresh_device_weights()
+        weights.refresh_device()

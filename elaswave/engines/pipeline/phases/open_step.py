@@ -7,9 +7,10 @@ from functools import cached_property, partial
 from elaswave.base.clock import Clock
 from elaswave.config import Parallelism
 from elaswave.engines.pipeline.execution.executor import Operation, Passes, operations, passes_of
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.execution.meters import Meters
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
 from elaswave.engines.pipeline.planner.timetable import Transfer, plan_timetable, transfer_order
+from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.state.numerics.scales import FIRST, Scales
 
 
@@ -67,9 +68,11 @@ class OpenStep:
             again because some gradient did not fit.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, meters: Meters, gradients: StageGradients) -> None:
         """Start an empty record of the uncommitted step's progress, from which that step continues after a failure."""
         self._clock = clock
+        self._meters = meters
+        self._gradients = gradients
         self._plan = EMPTY_PLAN
         self._tasks = tuple[Task, ...]()
         self._began_s = 0.0
@@ -93,14 +96,14 @@ class OpenStep:
             self.micro_batches = micro_batches(own_tasks, len(plan.worker_ids))[member]
             self.local_schedule = LocalSchedule(plan, tasks, member, parallelism, costs)
 
-    def begin(self, stage: Stage) -> None:
+    def begin(self) -> None:
         """Begin an attempt: start timing it, and clear the gradient sums unless it continues an earlier attempt."""
         self._began_s = self._clock.monotonic()
         self.busy_s = 0.0
         self.is_computing = True
-        stage.timer.begin(is_whole_step=not self.is_resumed)
+        self._meters.timer.begin(is_whole_step=not self.is_resumed)
         if not self.is_resumed:
-            stage.gradients.begin()
+            self._gradients.begin()
 
     def age_s(self) -> float:
         return self._clock.monotonic() - self._began_s

@@ -10,9 +10,9 @@ member steps each of these, too.
 """
 
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.device_copies import finish_reads
@@ -26,10 +26,11 @@ from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.schedule import chance_of_check, drawn_batch, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, outvoted_owner
 from elaswave.engines.pipeline.execution.executor import MarkPart
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.losses.loss import Loss
 from elaswave.engines.pipeline.phases.open_step import OpenStep
 from elaswave.engines.pipeline.planner.plan import Task
 from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
+from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.run.event_fields import RecheckFields
 from elaswave.run.events import StepPart
@@ -42,7 +43,8 @@ from elaswave.state.zero.stepper import Update
 if TYPE_CHECKING:
     from elaswave.engines.pipeline.phases.unsharded_steps import UnshardedSteps
 
-Compute = Callable[[tuple[Task, ...], MarkPart], None]  # runs this worker's passes of some micro-batches
+Compute = Callable[[Task, MarkPart, AbstractContextManager[object]], None]
+"""Runs this worker's passes of a micro-batch for a check, each as a marked part, and all within a context."""
 
 NEWCOMER = -1  # in place of the version of the rulings, in a worker that has not taken part yet
 NOT_FINITE = -1  # in place of the digest of gradients that aren't finite, whose fixed-point sums have arbitrary bits
@@ -78,20 +80,24 @@ class PipelineRechecks:
     def __init__(
         self,
         member: Member,
-        stage: Stage,
+        gradients: StageGradients,
+        loss: Loss,
         planner: OnlinePlanner,
         state: ShardedState,
         open_step: OpenStep,
         referee: CorruptionChecker,
         compute: Compute,
+        agree_on_script: Callable[[], None],
     ) -> None:
         """Set up the detection of silent data corruption, which recomputes micro-batches and compares the results."""
         self._member = member
-        self._stage = stage
+        self._gradients = gradients
+        self._loss = loss
+        self._agree_on_script = agree_on_script
         self._planner = planner
         self._state = state
         self._open_step = open_step
-        self._compute_tasks = compute
+        self._compute_task = compute
         self._members = AllMembers(member)
         self.referee = referee
         self.num_compared = 0
@@ -189,7 +195,7 @@ class PipelineRechecks:
         if step in member.config.training.iterations_to_skip:
             referee.check_state = referee.check_state.forcing(step + 1) if is_forced else referee.check_state
             return None
-        num_batches = len(self._planner.present_plan.first_tasks(self._stage.loss.micro_batches_per_step))
+        num_batches = len(self._planner.present_plan.first_tasks(self._loss.micro_batches_per_step))
         if not (is_forced or is_drawn(seed, step, referee.share * num_batches)):  # a cheap first test
             return None
         tasks = self._task_of_each_team()
@@ -217,7 +223,7 @@ class PipelineRechecks:
         if not (self.is_on and referee.checks_newcomers):
             return True
         self._open_step.close()
-        self._open_step.begin(self._stage)
+        self._open_step.begin()
         number = micro_batch // self._planner.present_plan.degrees.round_size
         tasks = [replace(task, micro_batch=number) for task in self._task_of_each_team()]
         digests = self._compute(tasks)
@@ -231,8 +237,7 @@ class PipelineRechecks:
         The tasks are computed three more times, the last with a log of operations. `earlier_rounds` has each pipeline's
         digest from the rounds that showed the difference.
         """
-        if (follower := self._stage.follower) is not None:  # workers' scripts may have made different changes
-            follower.agree(partial(gather_json, self._member.world()))
+        self._agree_on_script()  # workers' scripts may have made different changes
         self._state.shards.snapshots.await_steps()  # or their operations would get into the log
         log = OperationLog()
         rounds = [self._compute(tasks), self._compute(tasks), self._compute(tasks, log)]
@@ -279,13 +284,9 @@ class PipelineRechecks:
 
     def _compute_own_segments(self, task: Task, log: OperationLog | None) -> int:
         """Compute this worker's layers for a micro-batch, return their gradients' checksum, and clear the sums."""
-        stage = self._stage
-        gradients = stage.gradients
-        stage.timer.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
+        gradients = self._gradients
         try:
-            in_step = stage.computing(self._member.step + 1, is_alone=self._member.size == 1)
-            with in_step, stage.rechecking(), log.recording() if log else nullcontext():
-                self._compute_tasks((task,), self._unrecorded_part)
+            self._compute_task(task, self._unrecorded_part, log.recording() if log else nullcontext())
             finish_reads(gradients.pending_reads(), self._member.communicator.read)
             if gradients.not_finite is not None:
                 return NOT_FINITE
@@ -296,8 +297,7 @@ class PipelineRechecks:
                     by_unit[str(unit)] = accumulator.source[span.start : span.stop]
             return digest_of_all(by_unit, self._member.communicator.read)
         finally:
-            stage.drop_passes()
-            self._open_step.begin(stage)
+            self._open_step.begin()
 
     @contextmanager
     def _unrecorded_part(self, part: StepPart, **_: Any) -> Generator[None]:

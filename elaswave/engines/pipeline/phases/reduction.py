@@ -11,7 +11,6 @@ from elaswave.communicator.device_group import block_elements
 from elaswave.communicator.spans import Spans, blocks, spread
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.core.collective_backend import Carrying, Via
-from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.phases.exchange import HeldBucket
 from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.local_shards import LocalShards, select_ranges
@@ -27,7 +26,7 @@ BLOCK = 1 << 18
 
 
 def reduce_shard(
-    stage: Stage,
+    gradients: StageGradients,
     shards: LocalShards,
     buckets: Sequence[HeldBucket],
     shard_scales: ShardScales,
@@ -40,7 +39,6 @@ def reduce_shard(
     The tensor is float32, or holds fixed-point sums if this member is the only contributor. `other_sums` are the sums
     for this shard from members that no longer hold its layers.
     """
-    gradients = stage.gradients
     steps_on_device = isinstance(shards.optimizer, DeviceOptimizer)
     is_sent = not steps_on_device and shards.layout.num_shards > 1  # as float32, while the sums' memory is lent
     needs_own_memory = is_sent or (shard_scales and not (steps_on_device and gradients.dtype is torch.int32))
@@ -48,13 +46,13 @@ def reduce_shard(
         ((_, key, _, group),) = buckets
         if group.size == 1:  # the shard is the bucket
             return gradients.sums[key].source if steps_on_device else gradients.sums[key].buffer
-    device = stage.device if steps_on_device else CPU
+    device = gradients.device if steps_on_device else CPU
     shard = shards.memory_for_gradient(device)
     is_float = gradients.dtype is shard.dtype
     pieces = dict(shards.layout.pieces(shards.index))
     for number, key, members, group in buckets:
         backend = backend_of(group)
-        block_size = BLOCK if stage.device == CPU else _block_on_device(backend)
+        block_size = BLOCK if gradients.device == CPU else _block_on_device(backend)
         all_blocks = blocks(shards.layout.spans(number), block_size)
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))

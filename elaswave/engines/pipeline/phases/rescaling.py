@@ -10,7 +10,7 @@ which are part of the state.
 
 import math
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -20,10 +20,10 @@ from elaswave.base.tensor_blocks import Scalars
 from elaswave.communicator.reports import gather_rows
 from elaswave.config import Config, Numerics
 from elaswave.core.member import Member
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.losses.loss import Loss
 from elaswave.engines.pipeline.phases.open_step import OpenStep
 from elaswave.engines.pipeline.phases.vote import Vote
-from elaswave.engines.pipeline.shards.gradients import first_scales
+from elaswave.engines.pipeline.shards.gradients import StageGradients, first_scales
 from elaswave.run import event_fields
 from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import scales
@@ -52,29 +52,40 @@ def adopt_scales(member: Member, scalars: Scalars) -> scales.Scales:
 class Rescaler:
     """Reads the scales of the open step's sums, and finds other ones if its gradients don't fit."""
 
-    def __init__(self, member: Member, stage: Stage, open_step: OpenStep) -> None:
+    def __init__(
+        self,
+        member: Member,
+        gradients: StageGradients,
+        loss: Loss,
+        open_step: OpenStep,
+        sums_squares: Callable[[], bool],
+    ) -> None:
+        """`sums_squares` tells whether the open step sums squared gradients, as EWC needs, in place of gradients."""
         self._member = member
-        self._stage = stage
+        self._gradients = gradients
+        self._parameters = gradients.buckets.parameter_table.parameters
+        self._loss = loss
         self._open_step = open_step
-        self._num_marks = 0 if stage.loss.is_built_in else NUM_MARKS
+        self._sums_squares = sums_squares
+        self._num_marks = 0 if loss.is_built_in else NUM_MARKS
         self._last_loss_change = 0  # a limit for the open step, as fast numerics may give ever new counts
 
     def begin_attempt(self) -> None:
-        """Give the stage the scales with which the open step is computed."""
-        self._stage.gradients.exponents = self._exponents()
-        self._stage.loss.factor = self._open_step.scales.loss
-        self._stage.loss.begin_step(self._member.step + 1, self._member.config)
+        """Give the sums and the loss the scales with which the open step is computed."""
+        self._gradients.exponents = self._exponents()
+        self._loss.factor = self._open_step.scales.loss
+        self._loss.begin_step(self._member.step + 1, self._member.config)
 
     def encode_fit(self) -> Sequence[int] | np.ndarray:
         """Encode for the step's vote whether this member's gradients fit the ranges of their fixed-point sums."""
         config = self._member.config
-        gradients = self._stage.gradients
+        gradients = self._gradients
         marks = [gradients.needs_true_size, bool(gradients.of_loss)][: self._num_marks]
         if config.training.numerics is Numerics.FAST:
             return marks
-        bound = self._open_step.scales.bound(_addends(config, self._stage.loss.micro_batches_per_step))
+        bound = self._open_step.scales.bound(_addends(config, self._loss.micro_batches_per_step))
         encode = scales.encode_shifts if self._open_step.scales.is_compact else scales.encode
-        fit = encode(gradients.largest_magnitudes, self._exponents(), bound, self._num_parameters())
+        fit = encode(gradients.largest_magnitudes, self._exponents(), bound, len(self._parameters))
         return np.concatenate([marks, fit]) if marks else fit
 
     def begin_tries(self) -> None:
@@ -98,10 +109,9 @@ class Rescaler:
     def reduce_loss_gradients(self, vote: Vote) -> None:
         """Sum the gradients of the loss's own parameters, if any member has one. Collective."""
         if self._num_marks and vote.fit[1]:
-            stage = self._stage
-            addends = _addends(self._member.config, stage.loss.micro_batches_per_step)
+            addends = _addends(self._member.config, self._loss.micro_batches_per_step)
             correction = 1.0 if self._sums_squares() else vote.correction
-            stage.loss.reduce_gradients(self._member.world(), stage.gradients.of_loss, addends, correction)
+            self._loss.reduce_gradients(self._member.world(), self._gradients.of_loss, addends, correction)
 
     def _needs_rescaling(self, vote: Vote) -> bool:
         """Return whether the step must be computed again, as gradients did not fit their fixed-point sums."""
@@ -130,11 +140,11 @@ class Rescaler:
         """
         member = self._member
         open_step = self._open_step
-        largest = self._stage.gradients.largest_magnitudes
+        largest = self._gradients.largest_magnitudes
         # A "top" is the exponent of the power of two just above a parameter's largest gradient.
-        own_top_exponents = [scales.top_of(largest.get(index, 0.0)) for index in range(self._num_parameters())]
+        own_top_exponents = [scales.top_of(largest.get(index, 0.0)) for index in range(len(self._parameters))]
         top_exponents = [max(column) for column in zip(*gather_rows(member.world(), own_top_exponents), strict=True)]
-        bound = open_step.scales.bound(_addends(member.config, self._stage.loss.micro_batches_per_step))
+        bound = open_step.scales.bound(_addends(member.config, self._loss.micro_batches_per_step))
         new_scales = open_step.scales.changed(top_exponents, bound, squared=self._sums_squares())
         is_expected = new_scales.is_compact and not self._exponents()  # compact sums take their first scales this way
         if member.world().rank == 0 and not is_expected:
@@ -149,7 +159,7 @@ class Rescaler:
         old = self._exponents()
         new = new_scales.of(squared=self._sums_squares())
         changed = [index for index in range(len(top_exponents)) if old.get(index, 0) != new.get(index, 0)]
-        names = [self._stage.layers.parameter_table.parameters[index].name for index in changed]
+        names = [self._parameters[index].name for index in changed]
         listed = ", ".join(names[:NAMED_MAX])
         if len(names) > NAMED_MAX:
             listed += f", {len(names) - NAMED_MAX} more"
@@ -165,7 +175,7 @@ class Rescaler:
 
     def common_exponent(self) -> int:
         """Return the lowest exponent among the scales of all parameters in the open step."""
-        return self._open_step.scales.common(self._num_parameters(), squared=self._sums_squares())
+        return self._open_step.scales.common(len(self._parameters), squared=self._sums_squares())
 
     def scales_in_shard(self, ranges: Sequence[Range]) -> list[tuple[int, int, int]]:
         """Return the scales that turn a shard's fixed-point sums into floats, as (start, stop, exponent) in the shard.
@@ -176,7 +186,7 @@ class Rescaler:
         is_compact = self._open_step.scales.is_compact
         if not (exponents or is_compact):
             return []
-        bounds = [(parameter.start, parameter.stop) for parameter in self._stage.layers.parameter_table.parameters]
+        bounds = [(parameter.start, parameter.stop) for parameter in self._parameters]
         stops = [stop for _, stop in bounds]
         pieces = list[tuple[int, int, int]]()
         offset = 0
@@ -185,13 +195,6 @@ class Rescaler:
             offset += stop - start
         return pieces if is_compact or any(exponent for *_, exponent in pieces) else []
 
-    def _sums_squares(self) -> bool:
-        """Return whether the uncommitted step sums squared gradients, as EWC needs, in place of gradients."""
-        return self._stage.sums_squares(self._member.step + 1)
-
     def _exponents(self) -> scales.Exponents:
         """Return the exponents of the fixed-point scales with which the uncommitted step sums, by parameter."""
         return self._open_step.scales.of(squared=self._sums_squares())
-
-    def _num_parameters(self) -> int:
-        return len(self._stage.layers.parameter_table.parameters)

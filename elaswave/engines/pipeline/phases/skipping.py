@@ -10,7 +10,8 @@ from typing import NoReturn
 from elaswave.communicator.reports import gather_json
 from elaswave.core.ending import save_step
 from elaswave.core.member import Member
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.data.micro_batches import MicroBatches
+from elaswave.engines.pipeline.data.microbatch import in_dataset
 from elaswave.engines.pipeline.losses.loss import describe_micro_batch
 from elaswave.engines.pipeline.phases.rechecks import PipelineRechecks
 from elaswave.engines.pipeline.phases.vote import Skip
@@ -26,7 +27,7 @@ def skip_of_named(state: ShardedState) -> Skip:
 
 
 def skip_of_not_finite(
-    member: Member, stage: Stage, state: ShardedState, rechecks: PipelineRechecks, not_finite: NotFinite | None
+    member: Member, batches: MicroBatches, state: ShardedState, rechecks: PipelineRechecks, not_finite: NotFinite | None
 ) -> Skip:
     """Return the decision on a step that was `not_finite` here or on another member. Collective.
 
@@ -40,7 +41,7 @@ def skip_of_not_finite(
     if micro_batch is not None and not rechecks.confirms_not_finite(micro_batch):
         raise state.damage_error(member.step, f"micro-batch {micro_batch} of step {step} was not finite by a fault")
     if micro_batch is not None and place == IN_GRADIENT:
-        cause += f". {describe_micro_batch(stage.samples(step, micro_batch))}".removesuffix(".")
+        cause += f". {describe_micro_batch(in_dataset(batches.ids(step, micro_batch)))}".removesuffix(".")
     in_a_row = _in_a_row(state) + 1
     limit = member.config.training.max_consecutive_nans
     if in_a_row > limit:

@@ -19,6 +19,8 @@ import torch
 from elaswave.base.ranges import Range
 from elaswave.base.splitmix import signed, unsigned
 from elaswave.engines.pipeline.losses.loss import TargetCount
+from elaswave.engines.pipeline.shards.migration import MigrationState
+from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.errors import CorruptState
 from elaswave.state.numerics.norm import LIMBS
 
@@ -257,3 +259,22 @@ def _check_counted_once(sections: _Sections, size: VoteSize) -> None:
     check(sections.micro_batches_by_layer, size.num_micro_batches, rule)
     if problems:
         raise CorruptState("; ".join(problems))
+
+
+def check_vote(state: ShardedState, step: int, vote: Vote) -> None:
+    """Raise if the workers' vote shows corrupted weights, snapshots or migrated shards of the committed `step`."""
+    if state.migration.state is not MigrationState.VERIFIED:
+        state.check_arrived(step, vote.digests)
+    if vote.damaged_weights:
+        raise state.damage_error(step, f"{vote.damaged_weights} units of the weights of step {step} are damaged")
+    if vote.damaged_snapshots:
+        raise state.damage_error(step, f"snapshots of step {step} are damaged: {vote.damaged_snapshots}")
+
+
+def check_commit(state: ShardedState, step: int, reports: Sequence[CommitReport]) -> None:
+    """Check that every member has made its new version, from an undamaged shard of `step`, the last committed."""
+    if vetoing := [shard for shard, report in enumerate(reports) if report.vetoes]:
+        state.shards.is_vetoed = True
+        raise state.damage_error(step, f"shards {vetoing} could not be updated in step {step + 1}")
+    if wrong := [shard for shard, report in enumerate(reports) if report.is_spoiled]:
+        raise state.damage_error(step, f"the live state of shards {wrong} of step {step} is not what was committed")

@@ -13,8 +13,8 @@ from elaswave.communicator.group import Group
 from elaswave.config import Config, Denormals
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.member import Member
-from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.losses.loss import Loss
 from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.engines.pipeline.recovery.reports import (
     RecoveryReports,
@@ -28,12 +28,15 @@ from elaswave.engines.pipeline.recovery.reports import (
 )
 from elaswave.engines.pipeline.registered import RegisteredOptimizer
 from elaswave.engines.pipeline.shards.checkpoints import ShardLoader
+from elaswave.engines.pipeline.shards.data_state import DataState
 from elaswave.engines.pipeline.shards.local_shards import LocalShards, ShardDigests, digest_part
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
+from elaswave.engines.pipeline.shards.weights import Weights
 from elaswave.errors import CorruptState, PeerLost, Unrecoverable
 from elaswave.state.numerics.digests import combine, fingerprint
 from elaswave.state.zero.interleaved_layout import Layout, cut
 from elaswave.state.zero.optimizer import make_shard
+from elaswave.state.zero.parameter_table import ParameterTable
 from elaswave.state.zero.remap import Part
 from elaswave.state.zero.schema import MASTER, UpdateRule
 from elaswave.state.zero.snapshot_ring import LostState, RestorePlan, ShardOffer, choose
@@ -77,14 +80,20 @@ class OriginChooser:
     def __init__(
         self,
         member: Member,
-        stage: Stage,
+        layers: Layers,
+        weights: Weights,
+        loss: Loss,
+        data: DataState,
         optimizer: RegisteredOptimizer,
         plan: Plan,
         state: ShardedState,
         reporter: Reporter,
     ) -> None:
         self._member = member
-        self._stage = stage
+        self._layers = layers
+        self._weights = weights
+        self._loss = loss
+        self._data = data
         self._optimizer = optimizer
         self._plan = plan
         self._state = state
@@ -100,7 +109,7 @@ class OriginChooser:
         CorruptState if the state differs from its announced digest, and no single part is known to be wrong.
         """
         # 1. Complete the interrupted step everywhere, or nowhere. Otherwise no version might have all its shards.
-        known_damaged = roll_forward(self._member, self._stage, self._state)
+        known_damaged = roll_forward(self._member, self._weights, self._state)
         while True:
             # 2. Every member gets the same offers, and so comes to the same decision without a leader.
             reports = self._reporter.gather(new_number, known_damaged)
@@ -114,17 +123,17 @@ class OriginChooser:
             if isinstance(decision, LostState):
                 origin = self._origin_of_new_job(new_number, decision, reports)
             else:
-                align_buffers(self._stage.layers, self._member.world(), reports.buffer_reports)
+                align_buffers(self._layers, self._member.world(), reports.buffer_reports)
                 origin = self._origin_in_members(decision, reports)
             # 4. Digest them before anything is built from them. The digests of parts add up, so one sum tells the
             #    state's, and what each unit of weights must have.
-            served = _served_digests(self._stage, self._member.client.worker_id, origin)
+            served = _served_digests(self._weights, self._member.client.worker_id, origin)
             if isinstance(decision, RestorePlan) and self._member.config.snapshot.verify:
                 state_digests = {shard: digests.state for shard, digests in served.items()}
                 damaged = find_damaged_shards(
                     self._member.recorder, self._state, decision, known_damaged, state_digests
                 )
-            sums = torch.tensor([len(damaged), *_combined(self._stage, served.values())], dtype=torch.int64)
+            sums = torch.tensor([len(damaged), *_combined(self._weights, served.values())], dtype=torch.int64)
             self._member.world().all_reduce(sums)
             num_damaged, total, *weight_digests = sums.tolist()
             # 5. Choose again without the damaged parts. Each round has fewer offers, so the rounds end.
@@ -156,29 +165,28 @@ class OriginChooser:
             )
         if self._member.has_committed_step:
             raise Unrecoverable(f"every worker that held state is gone. {self._member.checkpoints.advice()}")
-        shards = make_empty_shards(self._member, self._stage, self._optimizer.rule, self._plan, number)
+        shards = make_empty_shards(self._member, self._weights.table, self._optimizer.rule, self._plan, number)
         version = 0
         total = None
         name = "the initial weights"
-        layers = self._stage.layers
+        layers = self._layers
         self._member.folder_trial.run(self._member.world(), writes=True)
-        loader = ShardLoader(self._member, self._stage, self._optimizer)
+        loader = ShardLoader(self._member, layers.parameter_table, self._optimizer, self._data)
         if (folder := loader.find()) is not None:
             version, total = loader.load(shards, folder)
             name = f"checkpoint {folder}"
             if not load_buffers(layers, self._member.world(), folder):
                 align_buffers(layers, self._member.world(), reports.buffer_reports)
         else:
-            loader.begin(self._optimizer.model.batches.sample_schedule)
+            loader.begin(self._data.sample_schedule)
             choose_denormals(self._member, Denormals.AUTO)
             align_buffers(layers, self._member.world(), reports.buffer_reports)
-            align_weights(layers.whole, self._stage.loss.own_parameters(), self._member.world(), reports.buffer_reports)
+            align_weights(layers.whole, self._loss.own_parameters(), self._member.world(), reports.buffer_reports)
             shards.optimizer.initialise(
                 _initial_weights(layers, self._member.world(), shards.layout.ranges(shards.index))
             )
             self._optimizer.put_state_into(shards.optimizer)
         self._compute_with_master_weights(shards, version)
-        self._stage.trial_step = version + 1
         return Origin(
             version=version,
             layout_number=number,
@@ -198,10 +206,10 @@ class OriginChooser:
         sizes = shards.layout.unit_sizes
         for number, pieces in shards.layout.pieces(shards.index):
             units, members = shards.layout.buckets[number]
-            if len(members) == len(pieces) == 1 and master.dtype is self._stage.weights.dtype:
+            if len(members) == len(pieces) == 1 and master.dtype is self._weights.dtype:
                 views = master[slice(*pieces[0])].split([sizes[unit] for unit in units])
                 for unit, view in zip(units, views, strict=True):
-                    self._stage.weights.put(unit, view, version)
+                    self._weights.put(unit, view, version)
 
     def _origin_in_members(self, decision: RestorePlan, reports: RecoveryReports) -> Origin:
         """Describe where the state to restore lies among the survivors, with the shards of it that this worker has."""
@@ -210,7 +218,7 @@ class OriginChooser:
         parts: dict[int, Part] = {}
         if source is None:
             layout = cut(
-                self._stage.layers.parameter_table.unit_sizes(),
+                self._layers.parameter_table.unit_sizes(),
                 len(decision.holders),
                 self._member.config.parallelism.zero_layout,
                 buckets=reports.layouts[decision.layout_epoch],
@@ -243,36 +251,34 @@ def _initial_weights(layers: Layers, group: Group, ranges: Sequence[Range]) -> I
     compare_fingerprints(layers, group, fingerprints)
 
 
-def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
+def _served_digests(weights: Weights, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
     """Digest the shards of the state to restore that this worker was chosen to verify; return them by shard."""
-    bounds = stage.layers.parameter_table.unit_bounds
-    return {
-        shard: digest_part(part, bounds, stage.weights.dtype) for shard, part in origin.served_by(worker_id).items()
-    }
+    bounds = weights.table.unit_bounds
+    return {shard: digest_part(part, bounds, weights.dtype) for shard, part in origin.served_by(worker_id).items()}
 
 
-def _combined(stage: Stage, part_digests: Collection[ShardDigests]) -> list[int]:
+def _combined(weights: Weights, part_digests: Collection[ShardDigests]) -> list[int]:
     """Return this worker's part of the checksums that verify a state before it is restored.
 
     First comes the checksum of its shards, then that of their weights in each unit (a layer's weights, or a tied
     weight). The sum over all workers is the checksum of the whole state.
     """
-    bounds = stage.layers.parameter_table.unit_bounds
+    bounds = weights.table.unit_bounds
     units = [combine(digests.units[unit] for digests in part_digests) for unit in range(len(bounds))]
     return [signed(value) for value in (combine(digests.state for digests in part_digests), *units)]
 
 
-def planned_layout(config: Config, stage: Stage, plan: Plan) -> Layout:
+def planned_layout(config: Config, table: ParameterTable, plan: Plan) -> Layout:
     """Return which elements of the optimizer state each member owns under a plan."""
-    return plan.shard_layout(stage.layers.parameter_table.unit_sizes(), config.parallelism.zero_layout)
+    return plan.shard_layout(table.unit_sizes(), config.parallelism.zero_layout)
 
 
-def make_empty_shards(member: Member, stage: Stage, rule: UpdateRule, plan: Plan, number: int) -> LocalShards:
+def make_empty_shards(member: Member, table: ParameterTable, rule: UpdateRule, plan: Plan, number: int) -> LocalShards:
     """Allocate this worker's shard and snapshots for a plan, unfilled; `number` identifies the layout."""
     config = member.config
     index = member.index
-    layout = planned_layout(config, stage, plan)
-    optimizer = make_shard(rule, layout.ranges(index), stage.device)
+    layout = planned_layout(config, table, plan)
+    optimizer = make_shard(rule, layout.ranges(index), member.device)
 
     def make_snapshot(shard: int) -> ShardSnapshot:
         return ShardSnapshot(layout.ranges(shard), rule.schema.kinds, rule, optimizer.device)

@@ -23,9 +23,7 @@ from elaswave.core.denormals import choose_denormals
 from elaswave.core.member import Member
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.pipeline.data.sample_schedule import schedule_samples
-from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.pipeline.execution.executor import passes_from_json, passes_to_json
-from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.layers.module_copies import digest_of_tensor
 from elaswave.engines.pipeline.optimizer.scheduled_options import STEPS_BEHIND_MAX
@@ -34,8 +32,11 @@ from elaswave.engines.pipeline.phases.rechecks import PipelineRechecks
 from elaswave.engines.pipeline.recovery.remaining_work import ComputedWork
 from elaswave.engines.pipeline.registered import RegisteredOptimizer
 from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
+from elaswave.engines.pipeline.shards.data_state import DataState
+from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.local_shards import report_damaged
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
+from elaswave.engines.pipeline.shards.weights import Weights
 from elaswave.errors import ConfigError, CorruptState
 from elaswave.run.events import Recorder
 from elaswave.run.telling import tell_error
@@ -175,31 +176,33 @@ class Reporter:
     def __init__(
         self,
         member: Member,
-        stage: Stage,
+        layers: Layers,
+        gradients: StageGradients,
+        data: DataState,
         optimizer: RegisteredOptimizer,
         planner: OnlinePlanner,
         state: ShardedState,
         open_step: OpenStep,
-        governor: Governor,
         rechecks: PipelineRechecks,
     ) -> None:
         self._member = member
-        self._stage = stage
+        self._layers = layers
+        self._gradients = gradients
+        self._data = data
         self._optimizer = optimizer
         self._planner = planner
         self._state = state
         self._open_step = open_step
-        self._governor = governor
         self._rechecks = rechecks
 
     def gather(self, layout_number: int, damaged: set[ShardOffer]) -> RecoveryReports:
         """All-gather which shards and gradients each worker has, without the `damaged` shards, for a recovery."""
         rows: list[dict[str, Any]] = gather_json(self._member.world(), self._own_report(layout_number, damaged))
-        self._optimizer.model.open_tasks(max(row["tasks"] for row in rows))
+        self._data.open_tasks(max(row["tasks"] for row in rows))
         self._member.set_begun(self._member.has_committed_step or any(row["began"] for row in rows))
         self._share_position([row["place"] for row in rows])
         self._share_schedules([row.get("scheduled", 0) for row in rows])
-        self._governor.set_supported_clocks([row["clocks"] for row in rows])
+        self._planner.governor.set_supported_clocks([row["clocks"] for row in rows])
         self._rechecks.rulings_reports = [row["checks"] for row in rows]
         check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
         if denormals := next((row["same"][DENORMALS_KEY] for row in rows if DENORMALS_KEY in row["same"]), None):
@@ -226,8 +229,7 @@ class Reporter:
         `positions` has for each member the step and the seed of its sample schedule's origin, and the seed of its
         script.
         """
-        model = self._optimizer.model
-        sample_schedule = model.batches.sample_schedule
+        sample_schedule = self._data.sample_schedule
         origins = [(step, seed) for step, seed, _ in positions]
         step, seed = max(origins, key=lambda origin: (origin[0], origin[1] is not None))
         origin = sample_schedule.origin
@@ -240,7 +242,7 @@ class Reporter:
             values = gather_json(world, asdict(origin) if world.rank == holder else None)[holder]
             origin = TypeAdapter(DataPosition).validate_python(values)
         if (origin.step, origin.seed) != (sample_schedule.origin.step, sample_schedule.origin.seed):
-            model.follow(schedule_samples(sample_schedule.config, sample_schedule.tasks, origin))
+            self._data.follow(schedule_samples(sample_schedule.config, sample_schedule.tasks, origin))
 
     def _share_schedules(self, steps: Sequence[int]) -> None:
         """Give newcomers the schedulers' states, unless they soon get there by themselves.
@@ -259,8 +261,7 @@ class Reporter:
     def _values_to_compare(self, layout_number: int) -> dict[str, object]:
         """Return the values on which all members must agree, by the name that an error message gives them."""
         plan = self._planner.present_plan
-        stage = self._stage
-        sample_schedule = self._optimizer.model.batches.sample_schedule
+        sample_schedule = self._data.sample_schedule
         step = min(max(self._member.step, sample_schedule.origin.step) + 1, sample_schedule.awaited_step - 1)
         samples = [
             sample_schedule.ids(step, micro_batch)
@@ -273,13 +274,13 @@ class Reporter:
             if sample_schedule.origin.seed is None
             else f"step {step} with the seed {sample_schedule.seed}"
         )
-        generator_keys = stage.layers.generator_keys
+        generator_keys = self._layers.generator_keys
         denormals = self._member.config.training.denormals  # a newcomer does not know what the run does with them
         return {
             **({} if denormals is Denormals.AUTO else {DENORMALS_KEY: denormals}),
             "the settings or the corpus": self._member.settings_digest,
             "the number of the new layout": layout_number,
-            "the names and shapes of the model's buffers": stage.layers.script_modules.buffer_shapes_digest(),
+            "the names and shapes of the model's buffers": self._layers.script_modules.buffer_shapes_digest(),
             **({GENERATORS_KEY: _short_digest(generator_keys)} if any(generator_keys) else {}),
             "who computes what": _short_digest((plan.tasks, plan.speeds)),
             "who holds which layers": _short_digest((plan.worker_ids, plan.stages, plan.layers, plan.buckets)),
@@ -299,9 +300,9 @@ class Reporter:
         It tells which shards the worker has, except the `damaged` ones, what it has computed of the interrupted step,
         and the values that must be equal on all members.
         """
-        origin = self._optimizer.model.batches.sample_schedule.origin
+        origin = self._data.sample_schedule.origin
         offers = [offer for shards in self._state.kept_shards() for offer in shards.offers() if offer not in damaged]
-        script_modules = self._stage.layers.script_modules
+        script_modules = self._layers.script_modules
         scheduled = max((schedule.known_step(self._member.step) for schedule in self._optimizer.schedules), default=0)
         return {
             **({"scheduled": scheduled} if scheduled else {}),
@@ -324,17 +325,17 @@ class Reporter:
                 for version, digests in shards.digests.items()
             },
             "step": self._member.step,
-            "done": {str(micro_batch): spans for micro_batch, spans in self._stage.gradients.spans().items()},
+            "done": {str(micro_batch): spans for micro_batch, spans in self._gradients.spans().items()},
             "spent": passes_to_json(self._open_step.computed_passes),
             "scales": self._open_step.scales.to_scalars(),
             "began": self._member.has_committed_step,
-            "place": (origin.step, origin.seed, self._optimizer.model.script_seed),
-            "tasks": self._optimizer.model.batches.sample_schedule.num_open_tasks,
+            "place": (origin.step, origin.seed, self._data.script_seed),
+            "tasks": self._data.sample_schedule.num_open_tasks,
             "is_intact": self._state.has_layout
             and self._state.shards.is_complete(self._member.step)
-            and not self._stage.gradients.summed_layers,
+            and not self._gradients.summed_layers,
             "trial": self._trial_digest,
-            "clocks": self._governor.supported_mhz,
+            "clocks": self._planner.governor.supported_mhz,
             "checks": self._rechecks.rulings_report(),
             "scalars": {
                 str(offer.version): shards.state(offer.shard, offer.version).scalars
@@ -347,7 +348,7 @@ class Reporter:
     def _trial_digest(self) -> int:
         """The result of a trial of the optimizer here; a holder can repeat an owner's step if theirs are equal."""
         rule = self._optimizer.rule
-        return trial_digest(rule, stepping_device(rule, self._stage.device))
+        return trial_digest(rule, stepping_device(rule, self._gradients.device))
 
 
 def _computed_work_in(row: Mapping[str, Any]) -> ComputedWork:
@@ -408,7 +409,7 @@ def find_damaged_shards(
     return damaged
 
 
-def roll_forward(member: Member, stage: Stage, state: ShardedState) -> set[ShardOffer]:
+def roll_forward(member: Member, weights: Weights, state: ShardedState) -> set[ShardOffer]:
     """Complete a step in all shards and snapshots if any member knows it to be decided, or else drop it. Collective.
 
     A step that any member knows to be vetoed is dropped, too. Returns the states here that were found damaged.
@@ -421,22 +422,21 @@ def roll_forward(member: Member, stage: Stage, state: ShardedState) -> set[Shard
         decided, vetoes = zip(*(row[number] for row in rows if number in row), strict=True)
         shards.is_vetoed = any(vetoes)
         newest = 0 if shards.is_vetoed else max(decided)
-        damaged.update(shards.roll_forward(newest, stage, member.config.snapshot))
+        damaged.update(shards.roll_forward(newest, weights, member.config.snapshot))
     for offer in damaged:
         report_damaged(member.recorder, offer.shard, offer.version, is_owner=offer.owner)
     return damaged
 
 
-def discard_damaged_weights(member: Member, stage: Stage, version: int, weight_digests: Sequence[int]) -> bool:
+def discard_damaged_weights(member: Member, weights: Weights, version: int, weight_digests: Sequence[int]) -> bool:
     """Discard this worker's damaged weights; returns whether any member had some.
 
     Everything computed with damaged weights is wrong, and in a pipeline also what other members computed from it.
     """
-    weights = stage.weights
     wrong = weights.damaged_units(version, weight_digests, Digests(member.communicator.read))
     weights.invalidate(wrong)
     for unit in wrong:
-        names = ", ".join(parameter.name for parameter in stage.layers.parameter_table.of_unit(unit)[:1])
+        names = ", ".join(parameter.name for parameter in weights.table.of_unit(unit)[:1])
         text = f"weights of unit {unit} ({names}, ...) of step {version} do not match the shards; not used"
         tell_error(member.recorder, text, damaged="weights", unit=unit, step=version)
     total = torch.tensor([len(wrong)])

@@ -17,18 +17,20 @@ from elaswave.base.device import CPU
 from elaswave.base.ranges import count, join
 from elaswave.communicator.reports import gather_json
 from elaswave.core.member import Member
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.execution.held_layers import HeldLayers
 from elaswave.engines.pipeline.phases.rescaling import adopt_scales
 from elaswave.engines.pipeline.recovery.origin import Origin, OriginChooser, make_empty_shards, planned_layout
 from elaswave.engines.pipeline.recovery.remaining_work import RemainingWork, find_remaining_work
 from elaswave.engines.pipeline.recovery.reports import RecoveryReports, discard_damaged_weights
-from elaswave.engines.pipeline.registered import RegisteredOptimizer
 from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
+from elaswave.engines.pipeline.shards.data_state import DataState
+from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.engines.pipeline.shards.migration import Migration, send_sums_to_owners
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.state.zero.interleaved_layout import diff, route, supply
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
+from elaswave.state.zero.schema import UpdateRule
 from elaswave.state.zero.snapshot_ring import is_swap
 from elaswave.state.zero.snapshots import Placements
 
@@ -45,6 +47,7 @@ class Restored:
         commits_step: a failure interrupted the restored step after its vote, and this recovery commits it on some
             member.
         is_intact: members need not wait for each other, as all come to the same result.
+        is_start: the state comes from the initial weights or a checkpoint.
     """
 
     shards: LocalShards
@@ -56,6 +59,7 @@ class Restored:
     remaining_work: RemainingWork
     commits_step: bool
     is_intact: bool
+    is_start: bool
 
 
 class UnitReport(NamedTuple):
@@ -71,16 +75,20 @@ class Restorer:
     def __init__(
         self,
         member: Member,
-        stage: Stage,
-        optimizer: RegisteredOptimizer,
+        held: HeldLayers,
+        gradients: StageGradients,
+        rule: UpdateRule,
+        data: DataState,
         planner: OnlinePlanner,
         state: ShardedState,
         thread: Executor,
     ) -> None:
         self._member = member
-        self._stage = stage
-        self._rule = optimizer.rule
-        self._batches = optimizer.model.batches
+        self._held = held
+        self._weights = held.weights
+        self._gradients = gradients
+        self._rule = rule
+        self._data = data
         self._planner = planner
         self._plan = planner.present_plan
         self._state = state
@@ -93,7 +101,6 @@ class Restorer:
         background migration of the optimizer's state. When all is intact, no digests are computed here, as the next
         vote verifies the whole state in any case.
         """
-        stage = self._stage
         # 1. Agree on the version. All below follows from it and the plan, so members needn't compare their results.
         new_number = self._state.next_number(self._member.entered_epoch)
         reports, origin, weight_digests = chooser.choose(new_number, is_intact)
@@ -111,13 +118,12 @@ class Restorer:
         # 3. Find what is left of the step. The weights are checked first, as damaged ones spoil everyone's sums.
         index = self._member.index
         had_damaged_weights = not origin.is_intact and discard_damaged_weights(
-            self._member, stage, origin.version, weight_digests
+            self._member, self._weights, origin.version, weight_digests
         )
         scales = adopt_scales(self._member, origin.scalars)
         remaining_work = find_remaining_work(
             replace(
-                self._plan,
-                tasks=self._plan.first_tasks(self._batches.sample_schedule.micro_batches(origin.version + 1)),
+                self._plan, tasks=self._plan.first_tasks(self._data.sample_schedule.micro_batches(origin.version + 1))
             ),
             index,
             reports.computed_work,
@@ -128,10 +134,10 @@ class Restorer:
             scales=scales,
         )
         if remaining_work.discards_sums:
-            stage.gradients.forget_records()  # the next attempt zeroes those sums that the new plan keeps
+            self._gradients.forget_records()  # the next attempt zeroes those sums that the new plan keeps
         # 4. Build the new layers, and wait for their weights: nothing else is needed to compute again.
         units = [bucket.units for bucket in self._plan.buckets if index in bucket.members]
-        stage.hold(self._plan.layers[index], units, origin.version)
+        self._held.hold(self._plan.layers[index], units, origin.version)
         weight_bytes, set_aside = self._fetch_weights(origin)
         # 5. The optimizer's state is first needed for the update, so it migrates behind the passes.
         assert origin.announced_digest is not None
@@ -145,6 +151,7 @@ class Restorer:
             remaining_work=remaining_work,
             commits_step=reports.is_uncommitted_somewhere(origin.version),
             is_intact=origin.is_intact,
+            is_start=origin.filled is not None,
         )
 
     def _keeps_layout(self, reports: RecoveryReports, origin: Origin) -> bool:
@@ -157,7 +164,7 @@ class Restorer:
         return (
             not reports.damaged
             and is_swap(offers, holders, origin.layout_number, origin.version)
-            and origin.layout == planned_layout(self._member.config, self._stage, self._plan)
+            and origin.layout == planned_layout(self._member.config, self._weights.table, self._plan)
         )
 
     def _shards_in_kept_layout(self, origin: Origin) -> LocalShards:
@@ -170,7 +177,7 @@ class Restorer:
         return origin.source
 
     def _empty_shards(self, number: int) -> LocalShards:
-        return make_empty_shards(self._member, self._stage, self._rule, self._plan, number)
+        return make_empty_shards(self._member, self._weights.table, self._rule, self._plan, number)
 
     # -- weights: needed at once --------------------------------------------------------------------------------
 
@@ -180,11 +187,10 @@ class Restorer:
         Returns the bytes received here. It also returns, by worker id, the units (layers or tied weights) that have
         moved away from that worker, and for which it still has gradient sums.
         """
-        stage = self._stage
-        weights = stage.weights
-        bounds = stage.layers.parameter_table.unit_bounds
+        weights = self._weights
+        bounds = weights.table.unit_bounds
         lacking = weights.missing_units(origin.version)
-        reports = gather_json(self._member.world(), UnitReport(lacking, sorted(stage.gradients.set_aside)))
+        reports = gather_json(self._member.world(), UnitReport(lacking, sorted(self._gradients.set_aside)))
         rows = {worker_id: UnitReport(*row) for worker_id, row in zip(self._plan.worker_ids, reports, strict=True)}
         set_aside = {worker_id: row.set_aside for worker_id, row in rows.items()}
         wanted = {worker_id: join(sorted(bounds[unit] for unit in row.lacking)) for worker_id, row in rows.items()}
@@ -214,7 +220,9 @@ class Restorer:
         index_of = {worker_id: index for index, worker_id in enumerate(self._plan.worker_ids)}
         placements = ((shard, index_of[holder]) for shard, holders in enumerate(origin.holders) for holder in holders)
         kept_snapshots = set(placements if shards.layout_number == origin.layout_number else ())
-        sums_remap, sums_target = send_sums_to_owners(self._stage, self._member.world(), shards, set_aside, SUMS_TAG)
+        sums_remap, sums_target = send_sums_to_owners(
+            self._gradients, self._member.world(), shards, set_aside, SUMS_TAG
+        )
         return Migration(
             shards,
             origin.version,

@@ -11,6 +11,7 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.device import CPU, is_lack_of_memory
 from elaswave.core.member import Member
+from elaswave.engines.pipeline.build import Parts
 from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
 from elaswave.errors import DeadlineExceeded, LacksMemory
 from elaswave.launch.worker.node_client import NodeClient
@@ -22,6 +23,7 @@ ASK_AGAIN_S = 1.0  # a request for a view is lost with a primary that fails
 class Computing(Protocol):
     member: Member
     planner: OnlinePlanner
+    parts: Parts
 
 
 def surviving_lack_of_memory[Engine: Computing, **Arguments, Result](
@@ -48,10 +50,9 @@ def interrupt_for_memory(engine: Computing, error: Exception) -> NoReturn:
     if not is_lack_of_memory(error) or member.step <= member.checkpoints.origin_step:
         raise error
     traceback.clear_frames(error.__traceback__)  # their tensors would outlast the recovery
-    stage = engine.planner.stage
-    stage.gradients.forget_records()  # a gradient may be summed in part
+    engine.parts.gradients.forget_records()  # a gradient may be summed in part
     engine.planner.budget.note_lack(engine.planner.present_plan, member.index)
-    where = stage.device if isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError) else CPU
+    where = member.device if isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError) else CPU
     text = f"rank {member.rank} has run out of memory on {'its host' if where == CPU else where}"
     detail = str(error).partition("\n")[0] or type(error).__name__
     advice = f"Step {member.step} is kept. To need less, {member.engine.saves_memory}"

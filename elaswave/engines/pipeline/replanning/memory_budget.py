@@ -16,7 +16,8 @@ from elaswave.communicator.reports import gather_json
 from elaswave.config import Config
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.execution.meters import Meters
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.planner.fitting import DeviceSizes, LayerPeaks, Need, Room, best_fit, fit_of, needs_of
 from elaswave.engines.pipeline.planner.pipeline_resharding import MemoryLimit
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
@@ -42,15 +43,17 @@ class Remedy(IntEnum):
 class MemoryBudget:
     """The measurements that all members agree on, and this worker's own. On CPUs, only a lack of memory counts."""
 
-    def __init__(self, config: Config, stage: Stage, rule: UpdateRule) -> None:
+    def __init__(self, config: Config, layers: Layers, meters: Meters, rule: UpdateRule, sum_bytes: int) -> None:
         self._config = config
-        self._stage = stage
-        self._is_measured = stage.device != device.CPU
+        self._layers = layers
+        self._meter = meters.memory
+        self._device = meters.device
+        self._is_measured = self._device != device.CPU
         self._sizes = DeviceSizes(
-            layers=(LayerPeaks(),) * stage.layers.num_layers,
-            weight_bytes=stage.weights.dtype.itemsize,
-            sum_bytes=stage.gradients.dtype.itemsize,
-            state_bytes=rule.schema.element_bytes * (stepping_device(rule, stage.device) != device.CPU),
+            layers=(LayerPeaks(),) * self._layers.num_layers,
+            weight_bytes=config.training.precision.itemsize,
+            sum_bytes=sum_bytes,
+            state_bytes=rule.schema.element_bytes * (stepping_device(rule, self._device) != device.CPU),
             whole_rows=rule.num_rows if rule.wholes else 0,
         )
         self._rooms = dict[str, Room]()
@@ -58,7 +61,7 @@ class MemoryBudget:
         self._remedy: int = Remedy.NONE
         self._too_few = 0  # with so many computing workers, memory has run out despite all remedies
         self._own_lack: tuple[int, int] = 0, 0  # the two that this worker will ask for in the next recovery
-        self._usable = device.usable_memory(stage.device)  # when the room was measured
+        self._usable = device.usable_memory(self._device)  # when the room was measured
         self._own_room = Room(self._usable, self._usable)
         self._proven = EMPTY_PLAN  # that of the last commit
         self._steps = 0  # committed with the present plan
@@ -67,7 +70,7 @@ class MemoryBudget:
 
     def begin_plan(self) -> None:
         self._steps = self._in_passes = 0
-        self._stage.meter.begin(is_on=True)
+        self._meter.begin(is_on=True)
 
     def fit(self, fastest: Plan, profile: Profile, plan_within: Callable[[MemoryLimit], Plan] | None) -> Plan:
         """Return the `fastest` plan, or another one that fits if that doesn't; raise ConfigError if none does.
@@ -89,27 +92,28 @@ class MemoryBudget:
 
     def fits(self, plan: Plan) -> bool:
         """Return whether all members whose room is known have enough for a plan."""
-        profile = self._stage.layers.profile()
+        profile = self._layers.profile()
         return not (self._rooms and fit_of(self._config, profile, self._sizes, self._rooms, plan).excesses)
 
     def _needs(self, plan: Plan, sizes: DeviceSizes) -> list[Need]:
-        return needs_of(self._config, self._stage.layers.profile(), sizes, plan)
+        return needs_of(self._config, self._layers.profile(), sizes, plan)
 
     # -- with a commit -----------------------------------------------------------------------------------------
 
     def report(self, member: Member, plan: Plan) -> Report:
         """Return this worker's room, and the peaks that are new to the others; nothing unless the step was measured."""
-        meter = self._stage.meter
-        if not meter.is_on:
+        if not self._meter.is_on:
             return []
-        in_use, in_passes, in_update = meter.end_step()
+        in_use, in_passes, in_update = self._meter.end_step()
         by_nccl = member.collective_backend.expects_nccl()
         known = self._sizes.layers
-        news = [[layer, *peaks] for layer, peaks in meter.layers.items() if known[layer].merged(peaks) != known[layer]]
+        news = [
+            [layer, *peaks] for layer, peaks in self._meter.layers.items() if known[layer].merged(peaks) != known[layer]
+        ]
         need = self._needs(plan, _with_news(self._sizes, by_nccl, news))[member.index]
         self._in_passes = max(self._in_passes, in_passes)
         self._beyond_update = max(self._beyond_update, in_update - need.update)
-        self._usable = device.usable_memory(self._stage.device)
+        self._usable = device.usable_memory(self._device)
         for_plan = self._usable - (in_use - need.resident)
         self._own_room = Room(for_plan - max(0, self._in_passes - need.passes), for_plan - self._beyond_update)
         return [[*self._own_room], [by_nccl], *news]
@@ -128,7 +132,7 @@ class MemoryBudget:
                 self._rooms[worker_id] = Room(*room)
                 self._sizes = _with_news(self._sizes, by_nccl, news)
         self._steps += 1
-        self._stage.meter.begin(is_on=(self._steps + 1).bit_count() == 1 or self._steps % MEASURE_EVERY == 0)
+        self._meter.begin(is_on=(self._steps + 1).bit_count() == 1 or self._steps % MEASURE_EVERY == 0)
 
     # -- in a recovery -----------------------------------------------------------------------------------------
 
@@ -147,7 +151,7 @@ class MemoryBudget:
             return [*self._own_lack]
         peaks = hash((self._sizes.layers, self._sizes.gathers_there))  # of integers, so equal in all processes
         # Other processes may have taken memory since. What has become free doesn't count, as NCCL will want it back.
-        taken = max(0, self._usable - device.usable_memory(self._stage.device))
+        taken = max(0, self._usable - device.usable_memory(self._device))
         room = (each - taken for each in self._own_room)
         return [*self._own_lack, *room, self._proven.num_computing, self._proven_workers, peaks]
 

@@ -23,7 +23,8 @@ from elaswave.core.profile import Profile
 from elaswave.core.speeds import SPARES_WORDS, StragglerDetector, spares_report
 from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.pipeline.execution.layer_timer import LAYER_WORDS
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.execution.meters import Meters
+from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.planner.pipeline_resharding import layers_gib_of
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
 from elaswave.engines.pipeline.planner.scheduler import POLICIES, make_plan, step_time
@@ -42,52 +43,42 @@ class OnlinePlanner(StragglerDetector):
     def __init__(self, config: Config, governor: Governor) -> None:
         """Set up the planning of the pipeline from measured layer times and worker speeds; there is no plan yet."""
         super().__init__(config)
-        self._governor = governor
+        self.governor = governor
         self.present_plan = EMPTY_PLAN
         self._announcer = PlanAnnouncer()
-        self._stage: Stage | None = None
-        self._budget: MemoryBudget | None = None
         # a plan whose clocks are to be chosen, and this worker's index
         self._plan_without_clocks: tuple[Plan, int] | None = None
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
-        self._others_sum_bytes = 0
+        self._sum_bytes = 0  # of an element's sum; a newcomer learns from the others that a run keeps wider ones
 
-    def begin(self, stage: Stage, rule: UpdateRule) -> None:
-        """Give the planner the stage and the optimizer; only the first call, before the first plan, has an effect."""
+    def begin(self, layers: Layers, meters: Meters, rule: UpdateRule, sum_bytes: int) -> None:
+        """Give the planner the model and the optimizer; only the first call, before the first plan, has an effect."""
         if self._agreed is None:
-            self._stage = stage
-            self._budget = MemoryBudget(self._config, stage, rule)
-            self._memory = device.memory(stage.device).total_bytes
-            self.set_profile(stage.layers.profile())
-
-    @property
-    def stage(self) -> Stage:
-        assert self._stage is not None, "the first plan begins it"
-        return self._stage
-
-    @property
-    def budget(self) -> MemoryBudget:
-        assert self._budget is not None, "the first plan begins it"
-        return self._budget
+            self._layers = layers
+            self._meters = meters
+            self._sum_bytes = sum_bytes
+            self.budget = MemoryBudget(self._config, layers, meters, rule, sum_bytes)
+            self._memory = device.memory(meters.device).total_bytes
+            self.set_profile(layers.profile())
 
     @property
     def costs(self) -> tuple[float, ...]:
-        return self.stage.layers.profile().costs
+        return self._layers.profile().costs
 
     # -- reports -----------------------------------------------------------------------------------------------
 
     def report(self, member: Member, step: int) -> dict[str, Any]:
         """Return this worker's measured times and memory, to be sent with a commit; empty in most steps."""
-        self.stage.timer.commit()
+        self._meters.timer.commit()
         memory = self.budget.report(member, self.present_plan)
         return ({"memory": memory} if memory else {}) | ({"times": self._times(member, step)} if self.due(step) else {})
 
     def _times(self, member: Member, step: int) -> list[int]:
         held = self.present_plan.layers[member.index]
-        layers = self.stage.timer.report_layers(
-            held, self.costs, max(map(len, self.present_plan.layers)), self._governor.slowdown
+        layers = self._meters.timer.report_layers(
+            held, self.costs, max(map(len, self.present_plan.layers)), self.governor.slowdown
         )
-        return [*spares_report(member, step), *self.stage.timer.report_messages(), *layers]
+        return [*spares_report(member, step), *self._meters.timer.report_messages(), *layers]
 
     def learn(self, member: Member, step: int, measured: Sequence[Mapping[str, Any]]) -> None:
         """Take in the `report` that each worker has sent with a commit, and announce a new plan."""
@@ -113,7 +104,7 @@ class OnlinePlanner(StragglerDetector):
         """Plan the work for the members of `view` by the agreed costs and slowdowns; `before` is the last view."""
         self._agreed = fix_for_ranks(self.agreed, view.ranks())
         if self.agreed.costs is not None:
-            self.stage.layers.set_costs(self.agreed.costs)
+            self._layers.set_costs(self.agreed.costs)
         self.budget.begin_plan()
         return self._fitting_plan(before, view, self.agreed.slowdowns)
 
@@ -135,29 +126,24 @@ class OnlinePlanner(StragglerDetector):
 
     def profile(self) -> Profile:
         """Return the planner's input: the layers' costs and sizes, the cost of a message, and the memory limit."""
-        stage = self.stage
-        limit = layers_gib_of(self._memory, stage.weights.dtype.itemsize + self._sum_bytes())
-        return replace(stage.layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
-
-    def _sum_bytes(self) -> int:
-        """Return the bytes of an element's sum. A newcomer learns from the others that a run keeps wider ones."""
-        return max(self._others_sum_bytes, self.stage.gradients.dtype.itemsize)
+        limit = layers_gib_of(self._memory, self._config.training.precision.itemsize + self._sum_bytes)
+        return replace(self._layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
 
     def version(self) -> list[int]:
         """Return numbers by which members find the newest costs, then the sums' width and those of the memory."""
-        return [*super().version(), self._sum_bytes(), self._memory, *self.budget.version()]
+        return [*super().version(), self._sum_bytes, self._memory, *self.budget.version()]
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
         """Give all workers the newest cost model and what is known of memory; return whether to plan again."""
         before = self.agreed
         split = len(super().version())
         limits = {(row[split], row[split + 1]) for row in rows}
-        self._others_sum_bytes = max(sum_bytes for sum_bytes, _ in limits)
+        self._sum_bytes = max(sum_bytes for sum_bytes, _ in limits)
         self._memory = min(memory for _, memory in limits)
         changed = super().share_newest(member, [row[:split] for row in rows]) or len(limits) > 1
-        changed |= self.budget.share(member, [row[split + 2 :] for row in rows], self._sum_bytes())
+        changed |= self.budget.share(member, [row[split + 2 :] for row in rows], self._sum_bytes)
         if self.agreed is not before:
-            self.stage.layers.set_costs(self.agreed.costs or self.agreed.profile.costs)
+            self._layers.set_costs(self.agreed.costs or self.agreed.profile.costs)
         return changed
 
     def better_plan(self, member: Member) -> Plan | None:
@@ -224,7 +210,7 @@ class OnlinePlanner(StragglerDetector):
             self._plan_without_clocks = None
             speeds = self.speeds(plan)
             slowdowns = None if speeds is None else [1 / speed for speed in speeds]
-            self._governor.choose_for_plan(plan, member, self.costs, slowdowns)
+            self.governor.choose_for_plan(plan, member, self.costs, slowdowns)
 
 
 def _report_speed_change(

@@ -21,8 +21,10 @@ from elaswave.core.same_training import changed_settings, optimizer_settings, wh
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
 from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.optimizer.scheduled_options import ScheduledOptions
 from elaswave.engines.pipeline.registered import RegisteredOptimizer
+from elaswave.engines.pipeline.shards.data_state import DataState
 from elaswave.engines.pipeline.shards.gradients import first_scales
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
@@ -33,9 +35,17 @@ from elaswave.run.telling import tell, tell_warning
 from elaswave.state import weight_shards
 from elaswave.state.checkpoint import folders, migrate
 from elaswave.state.checkpoint.folders import Outcome
-from elaswave.state.checkpoint.manifests import SEED_SETTING, Manifest, changes_in, check_manifest, read_manifest
+from elaswave.state.checkpoint.manifests import (
+    SEED_SETTING,
+    DataPosition,
+    Manifest,
+    changes_in,
+    check_manifest,
+    read_manifest,
+)
 from elaswave.state.numerics.digests import combine
 from elaswave.state.zero.interleaved_layout import Layout
+from elaswave.state.zero.parameter_table import ParameterTable
 from elaswave.state.zero.remap import Part
 from elaswave.state.zero.schema import FRESH, MASTER
 lazy from elaswave.state.checkpoint import export  # imports torch's compiler
@@ -64,15 +74,24 @@ class ArrivingShard(NamedTuple):
     arrived: torch.Event
 
 
+class SavedModel(NamedTuple):
+    """What a checkpoint of some step has beside the shards."""
+
+    layers: Layers
+    attention: str
+    schedules: Sequence[ScheduledOptions]
+    position: DataPosition
+
+
 class ShardSaver:
     """Gives this worker's shard to the job's checkpoints."""
 
-    def __init__(self, member: Member, state: ShardedState, optimizer: Callable[[], RegisteredOptimizer]) -> None:
+    def __init__(self, member: Member, state: ShardedState, model_after: Callable[[int], SavedModel]) -> None:
         """Prepare to write this worker's shard of the training state to checkpoints in the background."""
         self._member = member
         self._checkpoints = member.checkpoints
         self._state = state
-        self._optimizer = optimizer
+        self._model_after = model_after
         self._copy: ShardSlot | None = None  # the buffer from which the background thread writes
         self._arriving: ArrivingShard | None = None  # a shard to be written once its copy to the host has ended
         if self._checkpoints.are_on:
@@ -209,8 +228,7 @@ class ShardSaver:
         self, step: int, layout: Layout, index: int, digest: int, scalars: Scalars, writers: str
     ) -> CheckpointPart:
         """Describe the part of a step's checkpoint that has the shard `index`; `digest` is the whole state's."""
-        model = self._optimizer().model
-        layers = model.stage.layers
+        layers, attention, schedules, position = self._model_after(step)
         if writes := self._member.body.writes(to_save=True):
             digest = combine([digest, writes.change])
         return CheckpointPart(
@@ -222,10 +240,10 @@ class ShardSaver:
                 self._checkpoints.manifest(self._member, step, digest, layers.parameter_table.shapes()),
                 num_parts=layout.num_shards,
                 scalars=scalars,
-                model=model.description,
-                attention=model.stage.attention,
-                schedules=tuple(schedule.state_for(step) for schedule in self._optimizer().schedules),
-                place=model.batches.sample_schedule.position_after(step),
+                model=layers.description,
+                attention=attention,
+                schedules=tuple(schedule.state_for(step) for schedule in schedules),
+                place=position,
             ),
             buffers=layers.script_modules.buffers(copies=True),
             files=self._member.body.files() if index == 0 else {},
@@ -255,9 +273,10 @@ def _write_for_owner(part: CheckpointPart, snapshot: Part, so_far: Outcome, fina
 class ShardLoader:
     """Finds the checkpoint that a job starts from, and reads this worker's shard of it."""
 
-    def __init__(self, member: Member, stage: Stage, optimizer: RegisteredOptimizer) -> None:
+    def __init__(self, member: Member, table: ParameterTable, optimizer: RegisteredOptimizer, data: DataState) -> None:
         self._member = member
-        self._stage = stage
+        self._table = table
+        self._data = data
         self._optimizer = optimizer
 
     def find(self) -> Path | None:
@@ -277,11 +296,11 @@ class ShardLoader:
                 return export.newest(wanted, damage) or folders.resolve(wanted, self._member.run_folder, damage)
 
             return find_undamaged(self._member.world(), newest)
-        shapes = weight_shards.whole_shapes(self._stage.layers.parameter_table.shapes())
+        shapes = weight_shards.whole_shapes(self._table.shapes())
 
         def why_other(manifest: Manifest) -> str:
             same_model = manifest.whole_shapes == shapes
-            seeds = manifest.place.seed, self._optimizer.model.batches.sample_schedule.origin.seed
+            seeds = manifest.place.seed, self._data.sample_schedule.origin.seed
             # Some scripts choose a new seed at each start, so an unfinished training goes on with its own.
             if None not in seeds and seeds[0] != seeds[1] and manifest.step >= manifest.setting("training", "steps"):
                 return f"{SEED_SETTING} = {seeds[0]}, this run has {seeds[1]}"
@@ -296,7 +315,7 @@ class ShardLoader:
     ) -> None:
         """Let the job follow a sample schedule, and record its origin; `run` has written the checkpoint."""
         sample_schedule.config.check_ramp(sample_schedule.origin.samples)
-        self._optimizer.model.follow(sample_schedule)
+        self._data.follow(sample_schedule)
         if self._member.index != 0:
             return
         emit = partial(tell, self._member.recorder) if news else self._member.recorder.emit
@@ -323,11 +342,10 @@ class ShardLoader:
         for schedule, state in zip(self._optimizer.schedules, manifest.schedules, strict=False):
             schedule.adopt(state)
         changed = check_manifest(manifest, self._member.config, folder)
-        model = self._optimizer.model
-        model.open_tasks(0)  # a restart may go on behind a switch whose data has come later
+        self._data.open_tasks(0)  # a restart may go on behind a switch whose data has come later
         has_corpus = manifest.has_corpus(self._member.data_identity, self._member.config)
         sample_schedule = resumed_schedule(
-            model.batches.sample_schedule, manifest.place, folder, changed, has_data=has_corpus
+            self._data.sample_schedule, manifest.place, folder, changed, has_data=has_corpus
         )
         news = changes_in(settings_in(manifest.config), self._member.config.model_dump(mode="json"), ["parallelism"])
         if not manifest.has_data(self._member.data_identity, self._member.config):
@@ -344,9 +362,9 @@ class ShardLoader:
             if warning := migrate.warning(manifest.rules):
                 tell_warning(self._member.recorder, warning)
         target = shards.optimizer.staging()
-        spans = self._stage.layers.parameter_table.named_spans()
+        spans = self._table.named_spans()
         table = read_once(self._member.world(), partial(read_table, folder))
-        shapes = self._stage.layers.parameter_table.shapes()
+        shapes = self._table.shapes()
         if manifest.shapes.keys() != shapes.keys() and manifest.whole_shapes == weight_shards.whole_shapes(shapes):
             self._load_cut_otherwise(shards, manifest, partial(read_into, folder, table=table))
             return manifest.step, None  # a digest depends on the order of the elements
@@ -357,10 +375,10 @@ class ShardLoader:
     def _load_cut_otherwise(self, shards: LocalShards, manifest: Manifest, read: Read) -> None:
         """Fill this worker's new shard from a checkpoint with other degrees of parallelism, and tell the user."""
         if self._member.index == 0:
-            before = Degrees(**{key: manifest.setting("parallelism", key) for key in ("tensor", "expert")})
+            before = Degrees.of(partial(manifest.setting, "parallelism"))
             text = f"the checkpoint has parallelism.{before}, so the last digits will differ from those of its run"
             tell_warning(self._member.recorder, text)
-        shapes = self._stage.layers.parameter_table.shapes()
+        shapes = self._table.shapes()
         read_shard(
             read, manifest.shapes, shapes, shards.layout.ranges(shards.index), shards.optimizer.staging().tensors
         )
@@ -375,12 +393,12 @@ class ShardLoader:
             raise ConfigError("checkpoint.resume", str(folder), why)
         was_flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
         choose_denormals(self._member, Denormals.FLUSH if was_flushed else Denormals.KEEP)
-        shapes = self._stage.layers.parameter_table.shapes()
+        shapes = self._table.shapes()
         read = partial(export.read_universal_into, folder)
         ranges = shards.layout.ranges(shards.index)
         read_shard(read, weight_shards.whole_shapes(shapes), shapes, ranges, shards.optimizer.staging().tensors)
         step = int(export.model_states(folder)["global_steps"])
-        sample_schedule = self._optimizer.model.batches.sample_schedule
+        sample_schedule = self._data.sample_schedule
         phase = sample_schedule.phase_of(step)  # such a checkpoint has only the sum of all sources
         samples = max(phase.position.samples, int(export.model_states(folder)["global_samples"]))
         self.begin(

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import torch
 
+from elaswave.base.device import CPU
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.ranges import Range, ranges_of
 from elaswave.config import Config, Numerics
@@ -21,6 +22,7 @@ from elaswave.engines.pipeline.shards.buckets import BucketKey, Buckets, BucketS
 from elaswave.errors import NumericsError
 from elaswave.state.numerics.flat_sums import Accumulator, MagnitudeReader
 from elaswave.state.numerics.scales import FIRST, FIRST_COMPACT, Scales
+from elaswave.state.zero.parameter_table import ParameterTable
 
 ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
 
@@ -47,9 +49,10 @@ IN_LOSS, IN_GRADIENT, IN_SUM = range(3)
 class StageGradients:
     """Gradient sums per bucket."""
 
-    def __init__(self, buckets: Buckets, make: Callable[..., Accumulator]) -> None:
-        """Allocate a flat gradient accumulator for each bucket of a pipeline stage; `make` creates one by size."""
-        self._make_accumulator = make
+    def __init__(self, table: ParameterTable, numerics: Numerics) -> None:
+        """Prepare for the sums of a model's gradients, of which none is held yet."""
+        self.device = CPU
+        self._numerics = numerics
         self.losses: dict[int, float] = {}  # of micro-batches whose last layer is in the sums; see `Loss.to_nominal`
         self.counts: dict[int, TargetCount] = {}
         self.arriving_losses: dict[int, tuple[torch.Tensor, TargetCount]] = {}  # still on their way from a device
@@ -65,9 +68,12 @@ class StageGradients:
         self.not_finite: NotFinite | None = None  # the least of what has spoiled the sums
         self.are_spent = False  # the sums' memory holds something else by now, so a recovery can't keep them
         self.magnitudes = MagnitudeReader(self._note_magnitude)
-        self.buckets = buckets
-        self.dtype = make(0).buffer.dtype
-        self.sums: dict[BucketKey, Accumulator] = {key: make(buckets.size(key)) for key in buckets.keys}
+        self.buckets = Buckets(table, ())
+        self.dtype = self._make_accumulator(0).buffer.dtype
+        self.sums: dict[BucketKey, Accumulator] = {}
+
+    def _make_accumulator(self, size: int) -> Accumulator:
+        return Accumulator(size, numerics=self._numerics, device=self.device)
 
     def hold(self, buckets: Buckets) -> None:
         """Switch to the buckets of a new plan, and keep the sums so far.

@@ -10,7 +10,7 @@ from elaswave.base.allocation import MMAP_BYTES, scratch
 from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.config import Snapshot
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.shards.weights import Weights
 from elaswave.run.events import Recorder
 from elaswave.run.telling import tell_error
 from elaswave.state.numerics.digests import Digests, combine, digest
@@ -164,7 +164,7 @@ class LocalShards:
         self.owners = owners
         self.snapshots.resume_at(version, holders)
 
-    def step(self, stage: Stage, settings: Snapshot) -> ShardDigests | None:
+    def step(self, weights: Weights, settings: Snapshot) -> ShardDigests | None:
         """Apply the own shard's update, and return the new digests; None if the version before was damaged.
 
         The shard is spoiled then, as it is after an error of the optimizer.
@@ -173,7 +173,7 @@ class LocalShards:
         self.update = None
         assert update is not None
         assert update.version == self.decided
-        digests = StepDigests(stage.layers.parameter_table.unit_bounds, stage.weights.dtype)
+        digests = StepDigests(weights.table.unit_bounds, weights.dtype)
         self.optimizer.step(update, (digests.before if settings.verify else lambda *_: None, digests.after))
         before, after = digests.results()
         if settings.verify and before != self.digests[update.version - 1][self.index]:
@@ -203,7 +203,7 @@ class LocalShards:
                 copy.drop_older()  # that a recovery has left
                 copy.apply_update()
 
-    def roll_forward(self, decided: int, stage: Stage, settings: Snapshot) -> list[snapshot_ring.ShardOffer]:
+    def roll_forward(self, decided: int, weights: Weights, settings: Snapshot) -> list[snapshot_ring.ShardOffer]:
         """Apply the updates up to the step `decided`, and drop a later one.
 
         Returns the states here that were found damaged. They don't get the new version, as nobody could notice that it
@@ -212,7 +212,7 @@ class LocalShards:
         self.decided = decided
         before = {(offer.shard, offer.owner): offer for offer in self.offers() if offer.version == decided - 1}
         damaged = []
-        if self.update is not None and self.update.version == decided and self.step(stage, settings) is None:
+        if self.update is not None and self.update.version == decided and self.step(weights, settings) is None:
             damaged.append(before[self.index, True])
         self.update = None
         for shard, copy in self.snapshots.copies.items():

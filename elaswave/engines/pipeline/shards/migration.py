@@ -48,7 +48,7 @@ from elaswave.base.clock import SYSTEM
 from elaswave.base.ranges import join
 from elaswave.base.tensor_blocks import Scalars
 from elaswave.communicator.group import Group
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.state.zero.interleaved_layout import addends
 from elaswave.state.zero.remap import Part, Remap
@@ -296,7 +296,7 @@ class Migration:
 
 
 def send_sums_to_owners(
-    stage: Stage, group: Group, shards: LocalShards, set_aside: Mapping[str, Sequence[int]], tag: int
+    gradients: StageGradients, group: Group, shards: LocalShards, set_aside: Mapping[str, Sequence[int]], tag: int
 ) -> tuple[Remap | None, torch.Tensor | None]:
     """Start to send gradient sums of layers that a worker no longer holds to the owners of their shards.
 
@@ -306,8 +306,7 @@ def send_sums_to_owners(
     """
     if not any(set_aside.values()):
         return None, None
-    gradients = stage.gradients
-    bounds = stage.layers.parameter_table.unit_bounds
+    bounds = gradients.buckets.parameter_table.unit_bounds
     ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in set_aside.items()}
     wanted = {worker_id: shards.layout.ranges(i) for i, worker_id in enumerate(group.members)}
     local_units = sorted(gradients.set_aside)

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from concurrent.futures import Executor
 
 from elaswave.config import Snapshot
-from elaswave.engines.pipeline.phases.vote import CommitReport, Vote
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.engines.pipeline.shards.migration import Migration, MigrationState
 from elaswave.errors import CorruptState, Damaged
@@ -119,23 +118,6 @@ class ShardedState:
     def damaged_snapshots(self, step: int) -> int:
         """Return the number of damaged snapshots here; 0 if they are not checked in this step."""
         return len(self.shards.damaged_snapshots(step)) if self._is_scrubbed(step) else 0
-
-    def check_vote(self, step: int, vote: Vote) -> None:
-        """Raise if the workers' vote shows corrupted weights, snapshots or migrated shards of the committed `step`."""
-        if self.migration.state is not MigrationState.VERIFIED:
-            self.check_arrived(step, vote.digests)
-        if vote.damaged_weights:
-            raise self.damage_error(step, f"{vote.damaged_weights} units of the weights of step {step} are damaged")
-        if vote.damaged_snapshots:
-            raise self.damage_error(step, f"snapshots of step {step} are damaged: {vote.damaged_snapshots}")
-
-    def check_commit(self, step: int, reports: Sequence[CommitReport]) -> None:
-        """Check that every member has made its new version, from an undamaged shard of `step`, the last committed."""
-        if vetoing := [shard for shard, report in enumerate(reports) if report.vetoes]:
-            self.shards.is_vetoed = True
-            raise self.damage_error(step, f"shards {vetoing} could not be updated in step {step + 1}")
-        if wrong := [shard for shard, report in enumerate(reports) if report.is_spoiled]:
-            raise self.damage_error(step, f"the live state of shards {wrong} of step {step} is not what was committed")
 
     def check_arrived(self, step: int, digests: tuple[int, ...]) -> None:
         """Compare the checksums of all migrated shards with the old state's, and mark the new layout as verified."""

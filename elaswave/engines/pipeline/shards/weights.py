@@ -9,20 +9,23 @@ as after a layer with an odd number of elements, it is copied.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 import torch
 from torch import nn
 
 from elaswave.base.allocation import allocate
-from elaswave.base.device_copies import Wait
+from elaswave.base.device_copies import Wait, pinned
 from elaswave.base.grouping import grouped
 from elaswave.base.tensor_blocks import ALIGNMENT
 from elaswave.engines.pipeline.layers.module_copies import with_same_hooks
+from elaswave.engines.pipeline.layers.spec import ShellLayer
 from elaswave.engines.pipeline.shards.buckets import BucketKey, Buckets
 from elaswave.state.numerics.digests import Digests, Piece, combine, digest
+from elaswave.state.zero.parameter_table import ParameterTable
 from elaswave.state.zero.schema import MASTER
 
-Parts = Iterable[tuple[tuple[int, int], torch.Tensor]]  # global ranges of elements, and their values
+FlatParts = Iterable[tuple[tuple[int, int], torch.Tensor]]  # global ranges of elements, and their values
 
 SPARE_DIVISOR = 4  # a new bucket gets a quarter more memory, for units that join it; unused pages cost nothing
 
@@ -30,48 +33,60 @@ SPARE_DIVISOR = 4  # a new bucket gets a quarter more memory, for units that joi
 class Weights:
     """Weights in the dtype of the computation; in a new layout they stay in their memory until the next version."""
 
-    def __init__(
-        self,
-        buckets: Buckets,
-        dtype: torch.dtype,
-        allocate: Callable[..., torch.Tensor] = allocate,
-        *,
-        aligns: bool = True,
-    ) -> None:
-        """Make the flat weight buffers of some buckets, without memory yet.
+    def __init__(self, table: ParameterTable, dtype: torch.dtype) -> None:
+        """Prepare for the weights of a model, of which none is held yet.
 
-        Weights are tracked in units: those of one layer, or one tied weight. Without `aligns`, a unit stays where it
-        arrives, as a device computes with copies of its own.
+        Weights are tracked in units: those of one layer, or one tied weight.
         """
-        self.buckets = buckets
+        self.table = table
+        self.buckets = Buckets(table, ())
         self.dtype = dtype
-        self._allocate = allocate
-        self._aligns = aligns
+        self.on_device: DeviceWeights | None = None
+        self._allocate: Callable[..., torch.Tensor] = allocate
         self.versions: dict[int, int] = {}  # per unit, the step whose weights it has; incomplete units are missing
         self.changes: dict[int, int] = {}  # per unit, what `overwrite` has added to the digest of that version
         self.has_new_memory = True  # the memory of some unit has changed; reset by whoever handles this
-        self.device_parts: Callable[[int, int], Parts | None] = lambda unit, version: None  # on the device, if any
         self._memory: dict[BucketKey, torch.Tensor] = {}
         self._units: dict[int, torch.Tensor] = {}
         self._misaligned: dict[int, torch.Tensor] = {}  # by unit, its place in a bucket, from which it is copied
         self._arriving: list[torch.Event] = []
 
-    @classmethod
-    def carried_over(cls, before: Weights, buckets: Buckets, version: int) -> Weights:
-        """Return the weights for a new plan, in the memory of the old ones.
+    def set_device(self, device: torch.device) -> None:
+        """Let an accelerator compute with copies of its own; the host's weights then need no alignment."""
+        self.on_device = DeviceWeights()
+        self._allocate = partial(pinned, device=device)
 
-        Only the units (layers or tied weights) that this worker has as of step `version` are filled.
+    def hold(self, buckets: Buckets, version: int) -> None:
+        """Switch to the buckets of a new plan, and keep those of their units that are here as of step `version`."""
+        self.await_arrival()
+        self.buckets = buckets
+        self.versions = {unit: version for unit in buckets.units if self.versions.get(unit) == version}
+        self._units = {unit: self._units[unit] for unit in self.versions}
+        self.changes = {unit: change for unit, change in self.changes.items() if unit in self.versions}
+        self._misaligned = {}
+        self.has_new_memory = True
+
+    def device_parts(self, unit: int, version: int) -> FlatParts | None:
+        return None if self.on_device is None else self.on_device.parts(unit, version)
+
+    def refresh_device(self) -> None:
+        if self.on_device is not None:
+            self.on_device.refresh(self)
+
+    def put_from_device(
+        self, key: BucketKey, gathered: torch.Tensor, version: int, arrived: torch.Event | None
+    ) -> None:
+        """Load a bucket's all-gathered weights of step `version` into the parameters on the device.
+
+        The host has them, too, after the event `arrived`.
         """
-        before.await_arrival()
-        new = cls(buckets, before.dtype, before._allocate, aligns=before._aligns)
-        new._memory = before._memory
-        new.device_parts = before.device_parts
-        for unit in buckets.units:
-            if before.versions.get(unit) == version:
-                new._units[unit] = before._units[unit]
-                new.versions[unit] = version
-        new.changes = {unit: change for unit, change in before.changes.items() if unit in new.versions}
-        return new
+        assert self.on_device is not None
+        for unit in key:
+            span = self.buckets.of_unit(unit)
+            self.on_device.put(unit, gathered[span.start : span.stop], version)
+        if arrived is not None:
+            self._arriving.append(arrived)
+        self.mark_filled(key, version)
 
     def flat(self, key: BucketKey) -> torch.Tensor:
         """Return all weights of a bucket as one flat tensor; only valid after `begin_version`."""
@@ -81,10 +96,6 @@ class Weights:
         self.await_arrival()
         return self._units.get(unit)
 
-    def expect_arrival(self, arrived: torch.Event) -> None:
-        """Note the event that ends a copy of weights from the device, so that readers wait for it."""
-        self._arriving.append(arrived)
-
     def await_arrival(self, wait: Wait = torch.Event.synchronize) -> None:
         """Wait for weights that arrive from the device."""
         while self._arriving:
@@ -93,11 +104,11 @@ class Weights:
 
     def parameter(self, index: int) -> torch.Tensor | None:
         """Return a view of the weights of parameter `index`, in its shape; None if this worker lacks them."""
-        parameter = self.buckets.parameter_table.parameters[index]
+        parameter = self.table.parameters[index]
         flat = self.unit(parameter.unit)
         if flat is None:
             return None
-        start = parameter.start - self.buckets.parameter_table.unit_bounds[parameter.unit][0]
+        start = parameter.start - self.table.unit_bounds[parameter.unit][0]
         return flat[start : start + parameter.stop - parameter.start].view(parameter.shape)
 
     def put(self, unit: int, values: torch.Tensor, version: int) -> None:
@@ -112,7 +123,7 @@ class Weights:
     def overwrite(self, unit: int, parts: Iterable[tuple[int, torch.Tensor]]) -> None:
         """Replace flat parts of a unit, each given with its global position, in a copy: the unit may be the shard's."""
         self.await_arrival()
-        bounds = self.buckets.parameter_table.unit_bounds[unit]
+        bounds = self.table.unit_bounds[unit]
         values = self._aligned_memory(unit).copy_(self._units[unit])
         before = digest([bounds], {MASTER: values})
         for start, part in parts:
@@ -154,15 +165,19 @@ class Weights:
 
     def _offset_bytes(self, unit: int) -> int:
         """Return how far a unit would lie past an aligned address if all weights of the model were one buffer."""
-        return self.buckets.parameter_table.unit_bounds[unit][0] * self.dtype.itemsize % ALIGNMENT
+        return self.table.unit_bounds[unit][0] * self.dtype.itemsize % ALIGNMENT
 
     def _is_aligned(self, unit: int, values: torch.Tensor) -> bool:
         """Return whether `values` are aligned as the unit is in the whole model, or their alignment doesn't matter."""
-        return not (self._aligns and values.numel()) or values.data_ptr() % ALIGNMENT == self._offset_bytes(unit)
+        return (
+            self.on_device is not None
+            or not values.numel()
+            or values.data_ptr() % ALIGNMENT == self._offset_bytes(unit)
+        )
 
     def _aligned_memory(self, unit: int) -> torch.Tensor:
         """Allocate memory for a layer's weights, aligned as in the whole model, as rounding may depend on that."""
-        start, stop = self.buckets.parameter_table.unit_bounds[unit]
+        start, stop = self.table.unit_bounds[unit]
         skipped = self._offset_bytes(unit) // self.dtype.itemsize
         return self._allocate(skipped + stop - start, self.dtype)[skipped:]
 
@@ -186,7 +201,7 @@ class Weights:
 
     def start_digests(self, version: int, digests: Digests) -> list[int]:
         """Start to checksum each layer and tied weight (unit) that is at step `version`, and return these units."""
-        bounds = self.buckets.parameter_table.unit_bounds
+        bounds = self.table.unit_bounds
         units = [unit for unit, unit_version in self.versions.items() if unit_version == version]
         on_device = dict[Piece, torch.Tensor]()  # for a single launch
         for unit in units:
@@ -212,7 +227,7 @@ class Weights:
 
     def missing_units(self, version: int) -> list[int]:
         """Return the layers and tied weights (units) that this worker needs, but lacks as of step `version`."""
-        bounds = self.buckets.parameter_table.unit_bounds
+        bounds = self.table.unit_bounds
         return [u for u in self.buckets.units if bounds[u][0] < bounds[u][1] and self.versions.get(u) != version]
 
 
@@ -233,6 +248,8 @@ def move_to_device(module: nn.Module, device: torch.device) -> None:
         for name, buffer in owner._buffers.items():
             if buffer is not None:
                 owner._buffers[name] = buffers.setdefault(id(buffer), buffer.to(device))
+    if isinstance(module, ShellLayer):
+        module.move_surroundings(device)
 
 
 class DeviceWeights:
@@ -245,13 +262,13 @@ class DeviceWeights:
 
     def hold(self, layers: Mapping[int, Sequence[tuple[nn.Parameter, int]]], weights: Weights) -> None:
         """Index the device parameters of this worker's new layers by their offsets; the next `refresh` fills them."""
-        table = weights.buckets.parameter_table
+        table = weights.table
         self._versions = {}
         self._bounds = table.unit_bounds
         spans = [(table.parameters[index], parameter) for pairs in layers.values() for parameter, index in pairs]
         self._parameters_by_unit = grouped([(span.unit, (span.start, parameter)) for span, parameter in spans])
 
-    def parts(self, unit: int, version: int) -> Parts | None:
+    def parts(self, unit: int, version: int) -> FlatParts | None:
         """Return the flat range and the values of each parameter of a layer or tied weight (`unit`) on the device.
 
         Returns None unless the device has them as of step `version`.

@@ -18,11 +18,10 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.config import Config, Schedule, Transport
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline.build import build_stage
+from elaswave.engines.pipeline.build import Parts, build_parts
 from elaswave.engines.pipeline.data.micro_batches import MicroBatches
-from elaswave.engines.pipeline.engine import operations_of
 from elaswave.engines.pipeline.execution.executor import Executor, Operation
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.phases.open_step import LocalSchedule
 from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.engines.pipeline.planner.scheduler import POLICIES, Policy
 from elaswave.errors import ConfigError
@@ -81,7 +80,7 @@ def emulate(
         machine: the modelled times of messages and updates.
         unit_s: the seconds that a layer's forward takes; with 0, time passes at once.
     """
-    profile = replace(_stage(grid, grid.config(schedule)).layers.profile(), costs=(1.0,) * grid.layers)
+    profile = replace(_parts(grid, grid.config(schedule)).layers.profile(), costs=(1.0,) * grid.layers)
     jobs: dict[str, Job] = {}
     for name, policy in POLICIES.items():
         config = policy.config(grid.config(schedule))
@@ -111,8 +110,8 @@ def emulate(
     return by_policy
 
 
-def _stage(grid: Grid, config: Config) -> Stage:
-    return build_stage(config, Blocks(grid.layers, WIDTH, 0.0), MicroBatches(config, Vectors(SEQUENCE, WIDTH)))
+def _parts(grid: Grid, config: Config) -> Parts:
+    return build_parts(config, Blocks(grid.layers, WIDTH, 0.0), MicroBatches(config, Vectors(SEQUENCE, WIDTH)))
 
 
 def _run_plan(
@@ -125,13 +124,13 @@ def _run_plan(
     `real_group` is the group that carries the messages.
     """
     policy, config, plan = job
-    stage = _stage(grid, config)
+    parts = _parts(grid, config)
     own_buckets = [bucket for bucket in plan.buckets if process.rank in bucket.members]
-    stage.hold(plan.layers[process.rank], [bucket.units for bucket in own_buckets], 0)
-    for unit in stage.weights.buckets.units:
-        stage.weights.put(unit, stage.layers.initial_values(unit), 0)
-    stage.bind()
-    operations = operations_of(plan, plan.tasks, process.rank, config.parallelism, profile.costs)
+    parts.held.hold(plan.layers[process.rank], [bucket.units for bucket in own_buckets], 0)
+    for unit in parts.weights.buckets.units:
+        parts.weights.put(unit, parts.layers.initial_values(unit), 0)
+    parts.held.bind()
+    operations = LocalSchedule(plan, plan.tasks, process.rank, config.parallelism, profile.costs).operations
     gradient_peers = {other for bucket in own_buckets for other in bucket.members}
     losses: dict[int, float] = {}
     tries: list[tuple[float, float]] = []
@@ -141,8 +140,8 @@ def _run_plan(
         for step in range(1, (REPEATS if policy.staggered else 1) + 1):
             if ends:
                 group.advance_to(group.all_reduce_max(ends[-1], gradient_peers, process.rank) + machine.update)
-            Executor(stage, group, step, group.span, lambda: None).run(operations)  # type: ignore[arg-type]
-            losses = losses or dict(stage.gradients.losses)
+            Executor(parts.stage, group, step, group.span, lambda: None).run(operations)  # type: ignore[arg-type]
+            losses = losses or dict(parts.gradients.losses)
             ends.append(group.clock())
         step_ends = [0.0, *(max(row) + machine.update for row in zip(*process.all_gather(ends), strict=True))]
         overshoot = group.actual / group.planned if group.planned else 1.0

@@ -178,7 +178,7 @@ def _train(config: Config) -> None:
     with join(config) as job:
         model = job.pipeline(fixed_time_layers.OnDevice(config.model, backward=1), fixed_time_layers.Numbers(config))
         _follow_clock(pipeline_of(job).governor)
-        model.stage.backward_weight = _with_fixed_time(model.stage.backward_weight)
+        model.parts.stage.backward_weight = _with_fixed_time(model.parts.stage.backward_weight)
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
         for _ in pipeline_steps(job, model, optimizer):
             continue

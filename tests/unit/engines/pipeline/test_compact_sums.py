@@ -39,7 +39,7 @@ def trained(layers: list[nn.Module], checkpoint: dict[str, Any] | None = None, *
     with connect_job(config, recorder=Recorder((sink,))) as job:
         model = job.pipeline(layers, DATA, loss=mse_loss)
         run_attempts(job, model, job.shard(partial(torch.optim.SGD, lr=0.1), model))
-        (dtype,) = {accumulator.source.dtype for accumulator in model.stage.gradients.sums.values()}
+        (dtype,) = {accumulator.source.dtype for accumulator in model.parts.gradients.sums.values()}
     return dtype, sink.events
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.configured import train
 from support.events import Memory
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -17,7 +18,6 @@ from elaswave.errors import ConfigError
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.run_folder import write_config
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
-from elaswave.train import train
 
 pytestmark = pytest.mark.usefixtures("torch_as_before")
 GPT = ("--model.layers=1", "--model.width=8", "--model.heads=1", "--model.sequence_length=4")

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from support.configured import train
 from support.events import Memory
 from support.huggingface import save_config
 from torch import nn
@@ -12,7 +13,6 @@ from elaswave.engines.pipeline.data.dataset import split_data
 from elaswave.engines.pipeline.evaluation import Evaluation, count_correct, is_due
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
-from elaswave.train import train
 
 SMALL = ["--training.steps=3", "--training.train_batch_size=4", "--model.sequence_length=16", "--data.held_out=7"]
 

@@ -119,13 +119,13 @@ def trained(layers: Sequence[nn.Module | LayerSpec], x: torch.Tensor) -> tuple[l
     """Layers as the job built them before it began, and its parameters after the last step."""
     with connect_job(CONFIG) as job:
         model = job.pipeline(layers, TensorDataset(x, Y), loss=lambda output, y: mse_loss(output, y, reduction="sum"))
-        first = [model.stage.layers.build(number) for number in range(len(layers))]
+        first = [model.parts.layers.build(number) for number in range(len(layers))]
         constant = lambda optimizer: torch.optim.lr_scheduler.ConstantLR(optimizer, factor=1.0)  # noqa: E731
         optimizer = job.shard(lambda groups: torch.optim.SGD(groups, lr=RATE), model, schedule=constant)
         run_attempts(job, model, optimizer)
-        table = model.stage.layers.parameter_table
+        table = model.parts.layers.parameter_table
         order = dict.fromkeys(index for number in range(table.num_layers) for _, index in table.of_layer(number))
-        return first, [model.stage.weights.parameter(index).clone() for index in order]
+        return first, [model.parts.weights.parameter(index).clone() for index in order]
 
 
 def check(layers: Sequence[nn.Module | LayerSpec], x: torch.Tensor, again: Sequence[nn.Module]) -> None:

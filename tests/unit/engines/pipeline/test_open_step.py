@@ -1,10 +1,11 @@
 """What is to be computed in an attempt, and by whom."""
 
+from unittest.mock import Mock
+
 from support.planning import config_of, plan_of
 
 from elaswave.base.clock import SystemClock
-from elaswave.engines.pipeline.engine import operations_of
-from elaswave.engines.pipeline.phases.open_step import OpenStep
+from elaswave.engines.pipeline.phases.open_step import LocalSchedule, OpenStep
 from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.plan import Task
 
@@ -14,7 +15,7 @@ PLAN = plan_of(range(4), COSTS, 4, stages=2)
 
 
 def step_of(member: int, tasks: tuple[Task, ...] = PLAN.tasks) -> OpenStep:
-    step = OpenStep(SystemClock())
+    step = OpenStep(SystemClock(), Mock(), Mock())
     step.set_tasks(PLAN, tasks, member, PARALLEL, COSTS)
     return step
 
@@ -30,7 +31,7 @@ def test_the_operations_are_those_of_the_tasks():
         step = step_of(member)
         forwards = sorted(op.micro_batch for op in step.local_schedule.operations if op.kind == "F")
         assert tuple(forwards) == step.micro_batches
-    assert operations_of(PLAN, (), 0, PARALLEL, COSTS) == ()
+    assert LocalSchedule(PLAN, (), 0, PARALLEL, COSTS).operations == ()
 
 
 def test_operations_are_made_again_only_for_other_tasks():
@@ -54,7 +55,7 @@ def test_all_that_lost_members_were_to_compute_counts_as_begun():
 
 
 def test_before_the_first_plan_nothing_is_begun():
-    step = OpenStep(SystemClock())
+    step = OpenStep(SystemClock(), Mock(), Mock())
     step.is_computing = True
     step.interrupt(["w0"])
     assert step.computed_passes == set()

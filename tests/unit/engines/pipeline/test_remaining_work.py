@@ -13,15 +13,14 @@ from support.planning import config_of, jobs, model_of, view_of
 from support.stages import Sums, layers_of, units_of
 
 from elaswave.base.ranges import ranges_of
+from elaswave.config import Numerics
 from elaswave.engines.pipeline.execution.executor import all_passes
 from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.engines.pipeline.recovery.remaining_work import ComputedWork, RemainingWork, find_remaining_work
-from elaswave.engines.pipeline.shards.buckets import Buckets
 from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.migration import send_sums_to_owners
 from elaswave.errors import CorruptState
-from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.scales import FIRST, Scales
 from elaswave.state.zero.interleaved_layout import cut
 
@@ -194,14 +193,13 @@ def test_sums_set_aside_are_added_up_at_the_new_owners():
     expected: Sums = {unit: torch.zeros(size, dtype=torch.int64) for unit, size in enumerate(sizes)}
     arriving = []
     for index, units in enumerate(has.values()):
-        gradients = StageGradients(Buckets(layers.parameter_table, ()), Accumulator)
+        gradients = StageGradients(layers.parameter_table, Numerics.EXACT)
         for unit in units:
             part = torch.arange(sizes[unit]) * (index + 2) + unit
             gradients.set_aside[unit] = part
             expected[unit] += part
-        stage: Any = SimpleNamespace(gradients=gradients, layers=layers)
         held: Any = SimpleNamespace(layout=layout, index=index)
-        arriving.append(send_sums_to_owners(stage, network.groups[index], held, has, 9))
+        arriving.append(send_sums_to_owners(gradients, network.groups[index], held, has, 9))
     for index, (remap, extra) in enumerate(arriving):
         remap.finish()
         flat = torch.cat([expected[unit] for unit in range(len(sizes))])

@@ -23,18 +23,13 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
     """The part of a job that goes on; writes down what it announces, binds and takes up."""
     sums = SimpleNamespace(begin=Mock())
     job: Any = SimpleNamespace(
-        step=step,
-        sums=sums,
-        announced=[],
-        bound=[],
-        tasks_set=[],
-        state=state_of(held, before),
-        open_step=OpenStep(SystemClock()),
-        measured=[],
+        step=step, sums=sums, announced=[], bound=[], tasks_set=[], state=state_of(held, before), measured=[]
     )
     timer = SimpleNamespace(begin=lambda *, is_whole_step: job.measured.append(is_whole_step))
-    job.stage = SimpleNamespace(gradients=sums, bind=lambda: job.bound.append(job.step), timer=timer)
-    job.open_step.begin(job.stage)
+    job.parts = SimpleNamespace(held=SimpleNamespace(bind=lambda: job.bound.append(job.step)))
+    meters: Any = SimpleNamespace(timer=timer)
+    job.open_step = OpenStep(SystemClock(), meters, job.sums)
+    job.open_step.begin()
     job.size_step = lambda: None
     job.set_tasks = job.tasks_set.append
     job.member = job
@@ -108,7 +103,7 @@ def test_sums_are_kept_into_the_next_attempt_unless_they_do_not_count(discards_s
     assert job.sums.begin.call_count == 1, "the attempt that the fault has ended"
     assert job.measured == [True], "the attempt that the fault has ended"
     resume(job, 2, discards_sums=discards_sums)
-    job.open_step.begin(job.stage)
+    job.open_step.begin()
     assert job.sums.begin.call_count == 1 + discards_sums
     assert job.measured[1:] == [discards_sums], "what is left of a step tells nothing about a whole one"
     assert job.open_step.is_computing

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from support.configured import train
 from torch.optim import lr_scheduler as lrs
 
 from elaswave.config import from_mapping
 from elaswave.engines.pipeline.optimizer.scheduled_options import STEPS_KEPT, ScheduledOptions
 from elaswave.engines.pipeline.recovery.reports import Reporter
-from elaswave.train import train
 
 STEP = 1500
 LAST = STEP + 200

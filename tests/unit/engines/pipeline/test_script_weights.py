@@ -202,7 +202,7 @@ def test_a_flipped_bit_is_found_beside_a_write(monkeypatch: pytest.MonkeyPatch) 
 
     def flipping(stage: Stage, step: int, *arguments: Any) -> Any:
         if step == 3 and FAILURES.acquire(blocking=False):
-            stage.weights.unit(0)[0] += 1  # type: ignore[index]
+            stage.held.weights.unit(0)[0] += 1  # type: ignore[index]
         return forward(stage, step, *arguments)
 
     monkeypatch.setattr(Stage, "forward", flipping)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from elaswave.config import Snapshot
-from elaswave.engines.pipeline.phases.vote import CommitReport, Vote
+from elaswave.engines.pipeline.phases.vote import CommitReport, Vote, check_commit, check_vote
 from elaswave.engines.pipeline.shards.migration import Migration, MigrationState
 from elaswave.engines.pipeline.shards.sharded_state import DAMAGES_MAX, GENERATION_BITS, ShardedState
 from elaswave.errors import CorruptState, Damaged
@@ -59,19 +59,19 @@ def test_a_vote_verifies_a_layout_once():
     state = ShardedState(Snapshot())
     held, moving = entered(state)
     assert state.arrived_digest == ARRIVED
-    state.check_vote(STEP, vote())
+    check_vote(state, STEP, vote())
     assert held.is_verified is True
     assert moving.state == MigrationState.VERIFIED
     assert held.digests[STEP] == DIGESTS
     assert state.arrived_digest == 0
-    state.check_vote(STEP, vote((0, 0)))
+    check_vote(state, STEP, vote((0, 0)))
 
 
 def test_a_wrong_digest_leaves_a_layout_unverified():
     state = ShardedState(Snapshot())
     held, moving = entered(state)
     with pytest.raises(Damaged, match="new layout"):
-        state.check_vote(STEP, vote((11, 13)))
+        check_vote(state, STEP, vote((11, 13)))
     assert held.is_verified is False
     assert moving.state == MigrationState.ARRIVED
 
@@ -83,7 +83,7 @@ def test_corruption_in_a_vote_is_named(told: Vote, what: str):
     state = ShardedState(Snapshot())
     entered(state, pending=False)
     with pytest.raises(Damaged, match=what):
-        state.check_vote(STEP, told)
+        check_vote(state, STEP, told)
 
 
 def test_a_corrupted_step_is_restored_a_few_times_and_each_step_counts_anew():
@@ -92,9 +92,9 @@ def test_a_corrupted_step_is_restored_a_few_times_and_each_step_counts_anew():
     reports = [finished(), finished(spoiled=True)]
     for step in [STEP] * DAMAGES_MAX + [STEP + 1] * DAMAGES_MAX:
         with pytest.raises(Damaged, match=r"shards \[1\]"):
-            state.check_commit(step, reports)
+            check_commit(state, step, reports)
     with pytest.raises(CorruptState) as caught:
-        state.check_commit(STEP + 1, reports)
+        check_commit(state, STEP + 1, reports)
     assert not isinstance(caught.value, Damaged)
 
 
@@ -102,9 +102,9 @@ def test_a_corrupted_step_is_restored_a_few_times_and_each_step_counts_anew():
 def test_every_member_learns_of_a_veto_in_the_commit(vetoes: bool, what: str):
     state = ShardedState(Snapshot())
     held, _ = entered(state, pending=False)
-    state.check_commit(STEP, [finished(), finished()])
+    check_commit(state, STEP, [finished(), finished()])
     with pytest.raises(Damaged, match=rf"shards \[1\] .*{what}"):
-        state.check_commit(STEP, [finished(), finished(spoiled=True, vetoes=vetoes)])
+        check_commit(state, STEP, [finished(), finished(spoiled=True, vetoes=vetoes)])
     assert held.is_vetoed is vetoes
 
 

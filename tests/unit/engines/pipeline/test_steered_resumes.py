@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.configured import train
 from support.events import Memory
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -16,7 +17,6 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.run.events import Kind, Recorder
 from elaswave.state.checkpoint.export import export_universal
-from elaswave.train import train
 
 pytestmark = pytest.mark.usefixtures("torch_as_before")
 

@@ -8,6 +8,7 @@ from elaswave.base.degrees import Degrees
 from elaswave.config import Model
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.gpt import GPT
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 from elaswave.errors import ConfigError
 from elaswave.state.zero.schema import group_marks, groups_by_choice, groups_by_decay
@@ -64,7 +65,7 @@ def test_groups_and_the_shapes_that_choose_them_are_the_same_however_the_model_i
 
     groups, of_slices = (
         groups_by_choice(layers.parameter_table.parameters, choose)
-        for layers in (whole, ShardedLayers(whole, model, Degrees(tensor=2)))
+        for layers in (whole, ShardedLayers(whole, ModelParallelGroup(Degrees(tensor=2))))
     )
     assert groups.spans != of_slices.spans
     assert (groups.group_hashes, groups.options) == (of_slices.group_hashes, of_slices.options)
@@ -72,6 +73,6 @@ def test_groups_and_the_shapes_that_choose_them_are_the_same_however_the_model_i
     rates = {weight.name: {"lr": number} for number, weight in enumerate(whole.parameter_table.parameters)}
     groups, of_slices = (
         groups_by_decay(layers.parameter_table.parameters, own_options=rates)
-        for layers in (whole, ShardedLayers(whole, model, Degrees(tensor=2)))
+        for layers in (whole, ShardedLayers(whole, ModelParallelGroup(Degrees(tensor=2))))
     )
     assert (groups.group_hashes, groups.options) == (of_slices.group_hashes, of_slices.options)

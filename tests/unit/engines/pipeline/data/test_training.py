@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from support.configured import train
 from support.lazy import Lazy, needs
 from support.models.corpora import CHAT_TEMPLATE, END, write_llama, write_rows, write_tokenizer
 
@@ -17,7 +18,6 @@ from elaswave.engines.pipeline.models.comparison import separates_documents
 from elaswave.engines.pipeline.models.cutting import Z_LOSS
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
-from elaswave.train import train
 
 pytestmark = needs("hf", "tokenizers", "transformers")
 transformers = Lazy("transformers")

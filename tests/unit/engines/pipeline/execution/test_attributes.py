@@ -95,7 +95,7 @@ def test_a_counter_outside_of_the_layer_is_refused():
 @pytest.mark.parametrize("function", [caches, logs, counts_inside, appends])
 def test_caches_and_logs_train_as_in_torch_also_if_the_script_calls_the_layer(function):
     net = nn.Sequential(nn.Linear(WIDTH, WIDTH), layer_that(function))
-    stage = first_stage(net)
-    first = loss_with_cuts(stage, 1)
+    worker = first_stage(net)
+    first = loss_with_cuts(worker, 1)
     assert first == pytest.approx(squared_error(net(Vectors.inputs), Vectors.targets).item())
-    assert loss_with_cuts(stage, step=2) == first
+    assert loss_with_cuts(worker, step=2) == first

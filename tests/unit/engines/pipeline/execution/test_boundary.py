@@ -146,9 +146,9 @@ def passing(make):
 def test_a_job_of_one_stage_passes_anything(make, checkpointing):
     layers = passing(make)
     expected = plain_loss(layers)
-    stage = first_stage(layers, may_be_cut=False, checkpointing=checkpointing)
-    assert loss_with_cuts(stage) == pytest.approx(expected)
-    assert len(stage.gradients.largest_magnitudes) == 4, "the gradient has reached the first layer"
+    worker = first_stage(layers, may_be_cut=False, checkpointing=checkpointing)
+    assert loss_with_cuts(worker) == pytest.approx(expected)
+    assert len(worker.gradients.largest_magnitudes) == 4, "the gradient has reached the first layer"
 
 
 @pytest.mark.parametrize("cuts", [(), (1,), (2,)])
@@ -163,22 +163,22 @@ def test_what_a_cut_could_not_carry_is_refused_wherever_the_cut_is(reason, make,
 def test_layers_that_change_their_inputs_leave_the_batch_and_a_repetition_alone(cuts, checkpointing):
     layers = [Calls(lambda linear, x: linear(x.add_(1))) for _ in range(3)]
     expected = plain_loss(layers)
-    stage = first_stage(layers, checkpointing=checkpointing)
-    assert [loss_with_cuts(stage, *cuts, step=step) for step in (1, 2)] == pytest.approx([expected] * 2)
+    worker = first_stage(layers, checkpointing=checkpointing)
+    assert [loss_with_cuts(worker, *cuts, step=step) for step in (1, 2)] == pytest.approx([expected] * 2)
 
 
 def test_checkpointing_refuses_a_layer_that_begins_to_change_its_input():
     changes = []
-    stage = first_stage([Calls(lambda linear, x: linear(functional.relu(x, bool(changes))))], checkpointing=True)
-    loss_with_cuts(stage)
+    worker = first_stage([Calls(lambda linear, x: linear(functional.relu(x, bool(changes))))], checkpointing=True)
+    loss_with_cuts(worker)
     changes.append(True)
     with pytest.raises(ConfigError, match="changes its input in place only for some batches"):
-        loss_with_cuts(stage, step=2)
+        loss_with_cuts(worker, step=2)
 
 
 def test_the_first_layer_and_the_loss_get_a_tuple_of_one_as_a_tuple(monkeypatch):
     layers = [Calls(lambda linear, values: (linear(*values),))]
     expected = squared_error(layers[0].linear(Vectors.inputs), Vectors.targets).item()
     monkeypatch.setattr(Vectors, "inputs", [Vectors.inputs])
-    stage = first_stage(layers, lambda output, targets: squared_error(*output, targets))
-    assert loss_with_cuts(stage) == pytest.approx(expected)
+    worker = first_stage(layers, lambda output, targets: squared_error(*output, targets))
+    assert loss_with_cuts(worker) == pytest.approx(expected)

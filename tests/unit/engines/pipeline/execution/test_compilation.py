@@ -4,25 +4,33 @@ The graphs run without Inductor here, which `equivalence/pipeline/test_compiled_
 """
 
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
-from support.stages import WIDTH, Calls, Rows, Vectors, compute, hold, loss_with_cuts, same_sums, squared_error, sums_of
+from support.stages import (
+    WIDTH,
+    Calls,
+    Rows,
+    Vectors,
+    compute,
+    empty_stage,
+    hold,
+    loss_with_cuts,
+    same_sums,
+    squared_error,
+    sums_of,
+)
 from torch import nn
 
 import elaswave as ew
 from elaswave.config import Model
 from elaswave.core.liveness import SHAPES_MAX
-from elaswave.engines.pipeline.execution.following import ScriptFollower
-from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.layers import compilation
-from elaswave.engines.pipeline.layers.dropout import set_streams
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.gpt import GPT
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.errors import ConfigError
-from elaswave.state.numerics.flat_sums import Accumulator
-from elaswave.state.rng_resharding import Streams
 
 pytestmark = pytest.mark.filterwarnings("ignore:The .grad attribute")  # which the compiler reads
 
@@ -37,21 +45,17 @@ def graphs(monkeypatch):
 
 
 def stage_of(model, source=None, *, compiles=True, loss=None, **options):
-    layers, streams = Layers(model, seed=0, loss=loss), Streams(0)
-    options |= {"make_accumulator": Accumulator, "set_streams": partial(set_streams, streams=streams)}
-    stage = Stage(
-        layers, source or Rows(), streams, dtype=torch.float32, targets_per_step=10, compiles=compiles, **options
-    )
-    stage.trial_step = 1
-    return hold(stage, range(layers.num_layers))
+    worker = empty_stage(Layers(model, seed=0, loss=loss), source=source, compiles=compiles, **options)
+    worker.trials.step = 1
+    return hold(worker, range(worker.layers.num_layers))
 
 
 def of_vectors(layers, source=None, **options):
     return stage_of(layers, source or Vectors(), loss=squared_error, **options)
 
 
-def whole(stage, micro_batch=0):
-    return compute([stage], [(0, 0, stage.layers.num_layers)], micro_batch)
+def whole(worker, micro_batch=0):
+    return compute([worker], [(0, 0, worker.layers.num_layers)], micro_batch)
 
 
 def gpt(dropout=0.0):
@@ -103,23 +107,23 @@ def test_a_block_with_a_hook_does_not_get_the_code_of_one_without():
 
 
 def test_a_step_that_compiles_is_announced_and_not_timed():
-    stage = of_vectors([nn.Linear(WIDTH, WIDTH)])
+    member = Mock(**{"liveness.forget_step_times": lambda: announced.append(len(work))})
+    worker = of_vectors([nn.Linear(WIDTH, WIDTH)], member=member)
     announced, work = [], []
-    stage.on_compile = lambda: announced.append(len(work))
     for _ in range(2):
-        stage.timer.begin(is_whole_step=True)
-        whole(stage)
-        stage.timer.note_pass(0, 0, 1, 0.0, work=1)
-        stage.timer.commit()
-        work.append(stage.timer.report_layers([0], [1.0], 1)[-1])
+        worker.meters.timer.begin(is_whole_step=True)
+        whole(worker)
+        worker.meters.timer.note_pass(0, 0, 1, 0.0, work=1)
+        worker.meters.timer.commit()
+        work.append(worker.meters.timer.report_layers([0], [1.0], 1)[-1])
     assert announced == [0]
     assert work == [0, 1]
 
 
 def test_a_graph_break_is_refused():
-    stage = of_vectors([Calls(lambda linear, x: linear(x) if x.sum() > 0 else -linear(x))])
+    worker = of_vectors([Calls(lambda linear, x: linear(x) if x.sum() > 0 else -linear(x))])
     with pytest.raises(ConfigError, match=r"training.compile.*layer 0 can't be compiled as one graph \(Data-dep"):
-        whole(stage)
+        whole(worker)
 
 
 def test_each_shape_has_its_own_code_until_there_are_too_many(graphs):
@@ -127,12 +131,12 @@ def test_each_shape_has_its_own_code_until_there_are_too_many(graphs):
         def batch(self, ids):
             return torch.ones(ids[0] + 2, WIDTH), torch.ones(ids[0] + 2, WIDTH)
 
-    stage = of_vectors([nn.Linear(WIDTH, WIDTH), nn.Tanh()], Growing())
+    worker = of_vectors([nn.Linear(WIDTH, WIDTH), nn.Tanh()], Growing())
     for micro_batch in range(SHAPES_MAX):
-        whole(stage, micro_batch)
+        whole(worker, micro_batch)
     assert len(graphs) == 2 * SHAPES_MAX
     with pytest.raises(ConfigError, match="layer 0 gets inputs of more than 8 shapes"):
-        whole(stage, SHAPES_MAX)
+        whole(worker, SHAPES_MAX)
 
 
 def test_a_compiler_that_fails_is_told_before_the_training(monkeypatch):
@@ -184,10 +188,10 @@ def test_a_pass_that_compiles_late_gets_the_longest_timeout(monkeypatch):
 def test_a_number_that_the_script_anneals_is_compiled_anew_however_often(monkeypatch):
     monkeypatch.setattr(compilation, "SHAPES_MAX", 1)
     layer = Calls(lambda linear, x: linear(x) * linear.scale)
-    stage = of_vectors([layer])
-    stage.follow_script(ScriptFollower)
+    worker = of_vectors([layer])
+    worker.follow_script()
     for step in range(1, 5):
         layer.linear.scale = 1 / step
         expected = squared_error(layer(Vectors.inputs), Vectors.targets).item()
         with torch._dynamo.config.patch(accumulated_recompile_limit=1):
-            assert loss_with_cuts(stage, step=step) == pytest.approx(expected)
+            assert loss_with_cuts(worker, step=step) == pytest.approx(expected)

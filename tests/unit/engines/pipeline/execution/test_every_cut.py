@@ -56,15 +56,15 @@ def distance(results, right):
 def check_model(seed, summed):
     net, shape, _ = draw_model(seed)
     inputs, targets = torch.randn(shape), torch.randn(shape[0], shape[2])
-    stage = whole_stage(Layers(net, seed=0, loss=loss_sum), source=Batch(inputs, targets), checkpointing=seed % 6 == 0)
-    right = in_torch(net, inputs, targets, stage.loss.targets_per_step)
+    worker = whole_stage(Layers(net, seed=0, loss=loss_sum), source=Batch(inputs, targets), checkpointing=seed % 6 == 0)
+    right = in_torch(net, inputs, targets, worker.loss.targets_per_step)
     # Rounding is judged by the model's own sensitivity: how far the inputs' last bits move torch's result.
-    slack = 10 * distance(in_torch(net, inputs * (1 + 2**-22), targets, stage.loss.targets_per_step), right)
+    slack = 10 * distance(in_torch(net, inputs * (1 + 2**-22), targets, worker.loss.targets_per_step), right)
 
     def piped(cuts, lowest=0):
         summed.clear()
         way = [(0, *segment) for segment in pairwise([0, *cuts, len(net)])]
-        loss = compute([stage], way, 0, ((lowest, len(net)),))
+        loss = compute([worker], way, 0, ((lowest, len(net)),))
         return summed | {"loss": torch.tensor(loss, dtype=torch.float64)}
 
     whole = piped(())

@@ -15,9 +15,9 @@ from support.stages import LAYERS, MICRO_BATCHES, Sums, alone, empty_stage, hold
 from support.turns import Turns
 
 from elaswave.config import Config, Schedule
-from elaswave.engines.pipeline.engine import operations_of
+from elaswave.engines.pipeline.build import Parts
 from elaswave.engines.pipeline.execution.executor import Executor, Operation
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.phases.open_step import LocalSchedule
 from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.plan import Plan, Task
 from elaswave.engines.pipeline.planner.scheduler import make_plan
@@ -40,7 +40,7 @@ class Crew:
 
     plan: Plan
     config: Config
-    stages: list[Stage] = field(default_factory=list)
+    stages: list[Parts] = field(default_factory=list)
     spans: list[list[str]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -52,7 +52,7 @@ class Crew:
 
     def operations(self, tasks: tuple[Task, ...]) -> list[tuple[Operation, ...]]:
         how = self.config.parallelism
-        return [operations_of(self.plan, tasks, member, how, COSTS) for member in range(len(self.stages))]
+        return [LocalSchedule(self.plan, tasks, member, how, COSTS).operations for member in range(len(self.stages))]
 
     def compute(
         self,
@@ -65,10 +65,10 @@ class Crew:
         def body(member: int, ops: Sequence[Operation]) -> Callable[[FakeGroup], None]:
             def run(group: FakeGroup) -> None:
                 Executor(
-                    self.stages[member],
+                    self.stages[member].stage,
                     group,  # type: ignore[arg-type]
                     1,
-                    lambda stage, **fields: self._mark(member, stage, **fields),
+                    lambda part, **fields: self._mark(member, part, **fields),
                     lambda: poll(member, group),
                 ).run(ops)
 
@@ -77,21 +77,21 @@ class Crew:
         (turns or Turns(len(self.stages))).run([body(*pair) for pair in enumerate(self.operations(tasks))])
 
     def _mark(
-        self, member: int, stage: StepPart, micro_batch: int, layer: int, weights: int = 0
+        self, member: int, worker: StepPart, micro_batch: int, layer: int, weights: int = 0
     ) -> AbstractContextManager[None]:
         @contextmanager
         def mark() -> Iterator[None]:
             yield
-            kind = "F" if stage is StepPart.FORWARD else "W" if weights else "I"
+            kind = "F" if worker is StepPart.FORWARD else "W" if weights else "I"
             self.spans[member].append(f"{kind}{micro_batch}.{layer}")
 
         return mark()
 
     def losses(self) -> dict[int, float]:
         found: dict[int, float] = {}
-        for stage in self.stages:
-            assert not found.keys() & stage.gradients.losses.keys()
-            found |= stage.gradients.losses
+        for worker in self.stages:
+            assert not found.keys() & worker.gradients.losses.keys()
+            found |= worker.gradients.losses
         return found
 
     def sums(self) -> Sums:
@@ -122,8 +122,8 @@ def test_any_survivors_of_any_grid_have_the_bits_of_one_worker(ranks, grid, sche
     losses, sums = reference()
     assert crew.losses() == losses
     assert same_sums(crew.sums(), sums)
-    for stage in crew.stages:
-        assert not stage._passes, "nothing is left under way"
+    for worker in crew.stages:
+        assert not worker.stage._passes, "nothing is left under way"
 
 
 @settings(deadline=None, max_examples=15)
@@ -142,7 +142,7 @@ def test_a_part_of_a_step_and_the_rest_of_it_make_the_whole(schedule, ranks, par
     assert crew.losses() == losses
     assert same_sums(crew.sums(), sums)
     recorded = sorted(
-        (m, n) for stage in crew.stages for m, layers in stage.gradients.summed_layers.items() for n in layers
+        (m, n) for worker in crew.stages for m, layers in worker.gradients.summed_layers.items() for n in layers
     )
     assert recorded == [(m, n) for m in range(MICRO_BATCHES) for n in range(LAYERS)]
 
@@ -221,16 +221,16 @@ def test_after_a_loss_sums_and_records_hold_what_was_completed():
 
     with pytest.raises(PeerLost):
         crew.compute(crew.plan.tasks, poll=poll)
-    partial = [{m: sorted(layers) for m, layers in stage.gradients.summed_layers.items()} for stage in crew.stages]
+    partial = [{m: sorted(layers) for m, layers in worker.gradients.summed_layers.items()} for worker in crew.stages]
     assert partial[1]
     assert len(partial[1]) < MICRO_BATCHES
     assert set(crew.stages[1].gradients.losses) == set(partial[1])
     done = [
-        {n for n in range(LAYERS) for stage in crew.stages if n in stage.gradients.summed_layers.get(m, ())}
+        {n for n in range(LAYERS) for worker in crew.stages if n in worker.gradients.summed_layers.get(m, ())}
         for m in range(6)
     ]
-    for stage in crew.stages:
-        stage.drop_passes()
+    for worker in crew.stages:
+        worker.stage.drop_passes()
     crew.compute(remaining_tasks(crew.plan, {m: set(range(LAYERS)) - layers for m, layers in enumerate(done)}, COSTS))
     assert crew.losses() == reference()[0]
     assert same_sums(crew.sums(), reference()[1])
@@ -246,6 +246,9 @@ def test_a_message_that_nobody_sends_is_not_waited_for_in_these_tests():
 
 def test_an_output_that_cannot_travel_is_refused_by_the_sender():
     crew = crew_of(range(2), stages=2)
-    crew.stages[0]._modules[crew.plan.layers[0][-1]].forward = lambda parts: (parts[0].to(torch.float8_e5m2), parts[1])  # type: ignore[method-assign]
+    crew.stages[0].held.modules[crew.plan.layers[0][-1]].forward = lambda parts: (
+        parts[0].to(torch.float8_e5m2),
+        parts[1],
+    )  # type: ignore[method-assign]
     with pytest.raises(ConfigError, match=r"can't be sent.*float8_e5m2"):
         crew.compute(crew.plan.tasks)

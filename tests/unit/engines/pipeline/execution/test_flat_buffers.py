@@ -1,6 +1,6 @@
 """Units lie one behind the other in the buffers of their bucket, and keep their content when buckets change."""
 
-from functools import partial
+import copy
 from itertools import pairwise
 
 import pytest
@@ -16,7 +16,6 @@ from elaswave.engines.pipeline.shards.buckets import BucketKey, Buckets, BucketS
 from elaswave.engines.pipeline.shards.gradients import ALIGNED, StageGradients
 from elaswave.engines.pipeline.shards.weights import Weights
 from elaswave.state.numerics.digests import Digests, digest
-from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.zero.parameter_table import ParameterUse, make_parameter_table
 
 TABLE = make_parameter_table(
@@ -89,9 +88,16 @@ def test_a_unit_that_is_not_held_is_in_no_bucket():
 
 
 def weights_of(mine: list[BucketKey], dtype: torch.dtype = torch.float32, version: int | None = 0) -> Weights:
-    weights = Weights(Buckets(TABLE, mine), dtype)
+    weights = Weights(TABLE, dtype)
+    weights.hold(Buckets(TABLE, mine), 0)
     for unit in weights.buckets.units if version is not None else ():
         weights.put(unit, of_unit(unit), version)
+    return weights
+
+
+def carried_over(before: Weights, buckets: Buckets, version: int) -> Weights:
+    weights = copy.copy(before)
+    weights.hold(buckets, version)
     return weights
 
 
@@ -108,7 +114,7 @@ def test_units_that_stay_keep_their_values_and_others_are_missing(mine, later, s
     before, (version, factor) = weights_of(mine), (1, 2.0) if stepped else (0, 1.0)
     if stepped:
         advance(before, version, factor)
-    weights = Weights.carried_over(before, Buckets(TABLE, later), version)
+    weights = carried_over(before, Buckets(TABLE, later), version)
     for unit in weights.buckets.units:
         if unit in before.buckets.units:
             assert torch.equal(weights.unit(unit), of_unit(unit, factor))
@@ -142,7 +148,7 @@ def test_a_bucket_may_lie_in_memory_of_others_from_one_version_to_the_next():
 def test_only_the_wanted_version_is_carried_over():
     before = weights_of([(0, 1)])
     before.put(1, of_unit(1, 2.0), 1)
-    weights = Weights.carried_over(before, Buckets(TABLE, [(0,), (1,)]), 1)
+    weights = carried_over(before, Buckets(TABLE, [(0,), (1,)]), 1)
     assert weights.versions == {1: 1}
     assert weights.unit(0) is None
 
@@ -194,7 +200,9 @@ def test_a_parameter_is_a_view_in_its_own_shape():
 
 
 def gradients_of(mine: list[BucketKey]) -> StageGradients:
-    return StageGradients(Buckets(TABLE, mine), Accumulator)
+    gradients = StageGradients(TABLE, Numerics.EXACT)
+    gradients.hold(Buckets(TABLE, mine))
+    return gradients
 
 
 def add(gradients: StageGradients, micro_batch: int, layers: list[int]) -> None:
@@ -307,7 +315,8 @@ def test_sums_of_a_step_that_is_over_are_not_carried_into_new_buckets():
 @pytest.mark.parametrize("numerics", Numerics)
 @given(sizes=st.lists(st.integers(1, 30), max_size=6))
 def test_lent_memory_is_that_of_the_sums_and_is_lent_once(numerics, sizes):
-    gradients = StageGradients(Buckets(TABLE, [(3,), (0, 1, 4)]), partial(Accumulator, numerics=numerics))
+    gradients = StageGradients(TABLE, numerics)
+    gradients.hold(Buckets(TABLE, [(3,), (0, 1, 4)]))
     add(gradients, 0, [1])
     lend = gradients.lend()
     assert gradients.are_spent, "a recovery must not count on these sums"
@@ -341,7 +350,7 @@ def test_a_change_of_buckets_copies_no_weights_and_uses_memory_again():
     before = weights_of([(0, 1)])
     advance(before, 1, 2.0)
     memory = before.flat((0, 1)).data_ptr()
-    weights = Weights.carried_over(before, Buckets(TABLE, [(0, 1, 3)]), 1)
+    weights = carried_over(before, Buckets(TABLE, [(0, 1, 3)]), 1)
     assert weights.unit(0) is before.unit(0)
     weights.put(3, of_unit(3), 1)
     for version in (2, 3):

@@ -17,7 +17,6 @@ from torch.nn.utils import parametrize, prune
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
-from elaswave.engines.pipeline.execution.following import ScriptFollower
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.errors import ConfigError
 
@@ -140,25 +139,25 @@ def test_a_copy_that_has_followed_has_the_bits_of_a_new_one_in_bfloat16(name):
         return output.float().square().sum()
 
     old, new = network(), network()
-    stage = first_stage(old, loss, dtype=torch.bfloat16)
-    first = loss_with_cuts(stage, 2)
+    worker = first_stage(old, loss, dtype=torch.bfloat16)
+    first = loss_with_cuts(worker, 2)
     later = Layers(new, seed=0, loss=loss)
     weights = [parameter.data for parameter in later.script_modules.parameters()]
-    for parameter, values in zip(stage.layers.script_modules.parameters(), weights, strict=True):
+    for parameter, values in zip(worker.layers.script_modules.parameters(), weights, strict=True):
         parameter.data = values  # as a script has them between two steps
     CHANGES[name](old)
     CHANGES[name](new)
-    assert first != loss_with_cuts(stage, 2, step=2) == loss_with_cuts(first_stage(new, loss, dtype=torch.bfloat16))
+    assert first != loss_with_cuts(worker, 2, step=2) == loss_with_cuts(first_stage(new, loss, dtype=torch.bfloat16))
 
 
 def test_a_number_or_a_buffer_that_changes_needs_no_new_copy():
     net = network()
-    stage = first_stage(net, lambda output, targets: output.sum())
-    copies = dict(stage._modules)
+    worker = first_stage(net, lambda output, targets: output.sum())
+    copies = dict(worker.held.modules)
     for step, name in enumerate(["number", "dataclass", "new object", "mode", "buffer", "hook"], 1):
         CHANGES[name](net)
-        loss_with_cuts(stage, step=step)
-    assert stage._modules == copies
+        loss_with_cuts(worker, step=step)
+    assert worker.held.modules == copies
 
 
 def test_the_attributes_of_the_loss_count():
@@ -170,12 +169,12 @@ def test_the_attributes_of_the_loss_count():
 
 
 def test_the_handle_sets_the_modes_of_layer_specs():
-    stage = first_stage([ew.LayerSpec(lambda: nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(1.0)))])
-    dropped = loss_with_cuts(stage)
-    stage.layers.train(False)
-    assert loss_with_cuts(stage, step=2) != dropped
-    stage.layers.train(True)
-    assert loss_with_cuts(stage, step=3) == dropped
+    worker = first_stage([ew.LayerSpec(lambda: nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(1.0)))])
+    dropped = loss_with_cuts(worker)
+    worker.layers.train(False)
+    assert loss_with_cuts(worker, step=2) != dropped
+    worker.layers.train(True)
+    assert loss_with_cuts(worker, step=3) == dropped
 
 
 @pytest.mark.parametrize(
@@ -188,22 +187,22 @@ def test_the_handle_sets_the_modes_of_layer_specs():
 )
 def test_a_change_that_the_job_cannot_follow_stops_it(change, reason):
     net = network()
-    stage = first_stage(net, lambda output, targets: output.sum())
-    loss_with_cuts(stage)
+    worker = first_stage(net, lambda output, targets: output.sum())
+    loss_with_cuts(worker)
     change(net)
     with pytest.raises(ConfigError, match=reason):
-        loss_with_cuts(stage, step=2)
+        loss_with_cuts(worker, step=2)
 
 
 def test_a_step_that_is_computed_again_has_the_values_of_its_first_attempt():
     net = network()
-    stage = first_stage(net, lambda output, targets: output.sum())
-    first = loss_with_cuts(stage)
+    worker = first_stage(net, lambda output, targets: output.sum())
+    first = loss_with_cuts(worker)
     for name in ("number", "dataclass", "global", "buffer in place"):
         CHANGES[name](net)
-    assert loss_with_cuts(stage) == first
+    assert loss_with_cuts(worker) == first
     assert (net[1].scale, net[1].options.temperature, SHIFT) == (0.5, 3.0, 1.0)
-    assert loss_with_cuts(stage, step=2) == pytest.approx(net(Vectors.inputs).sum().item())
+    assert loss_with_cuts(worker, step=2) == pytest.approx(net(Vectors.inputs).sum().item())
 
 
 class Noting(nn.Module):
@@ -252,10 +251,10 @@ def test_one_worker_gives_the_script_true_notes_and_the_script_may_reset_them(se
 
 def test_dropout_that_is_turned_on_repeats_no_pass():
     net = nn.Sequential(nn.Linear(WIDTH, WIDTH), Noting(), nn.Dropout(0.5, inplace=True)).eval()
-    stage = first_stage(net)
-    loss_with_cuts(stage, 2)
+    worker = first_stage(net)
+    loss_with_cuts(worker, 2)
     net.train()
-    loss_with_cuts(stage, 2, step=2)
+    loss_with_cuts(worker, 2, step=2)
     assert net[1].counts["calls"] == 2
 
 
@@ -266,10 +265,10 @@ def test_a_cache_that_the_script_empties_is_made_again():
 
     layer = Calls(cached)
     vars(layer.linear).update(base=1.0, cache=None)
-    stage = first_stage([layer])
-    loss_with_cuts(stage)
+    worker = first_stage([layer])
+    loss_with_cuts(worker)
     vars(layer.linear).update(base=2.0, cache=None)
-    assert loss_with_cuts(stage, step=2) == pytest.approx(squared_error(layer(Vectors.inputs), Vectors.targets).item())
+    assert loss_with_cuts(worker, step=2) == pytest.approx(squared_error(layer(Vectors.inputs), Vectors.targets).item())
 
 
 def writes_global(linear, x):
@@ -305,16 +304,16 @@ class TwoStages:
         self.stages = [empty_stage(Layers(net, seed=0, loss=loss_of(net)), source=Vectors()) for net in self.nets]
         self.way = [(0, 0, 2), (1, 2, len(self.nets[0]))]
         for member, start, stop in self.way:
-            self.stages[member].follow_script(ScriptFollower)
-            hold(self.stages[member], range(start, stop)).trial_step = 1
+            self.stages[member].follow_script()
+            hold(self.stages[member], range(start, stop)).trials.step = 1
         self.rounds = 0
 
     def step(self, step):
         first, second = self.stages
-        with first.computing(step, is_alone=False), second.computing(step, is_alone=False):
+        with first.held.computing(step, is_alone=False), second.held.computing(step, is_alone=False):
             compute(self.stages, self.way, 0, step=step)
-        total = first.script_digest() + second.script_digest()
-        (is_agreed,) = {stage.follower.is_agreed(total, 2) for stage in self.stages}
+        total = first.held.follower.digest() + second.held.follower.digest()
+        (is_agreed,) = {worker.held.follower.is_agreed(total, 2) for worker in self.stages}
         if is_agreed:
             return
         self.rounds += 1
@@ -328,7 +327,7 @@ class TwoStages:
             return values
 
         with ThreadPoolExecutor(2) as threads:
-            calls = [threads.submit(self.stages[n].follower.agree, partial(gather, n)) for n in range(2)]
+            calls = [threads.submit(self.stages[n].held.follower.agree, partial(gather, n)) for n in range(2)]
         assert str(calls[0].exception()) == str(calls[1].exception())
         calls[0].result()
 

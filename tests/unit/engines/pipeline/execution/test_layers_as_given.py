@@ -16,8 +16,8 @@ def plain_loss(layers):
     return squared_error(nn.Sequential(*layers)(Vectors.inputs), Vectors.targets).item()
 
 
-def buffers_of(stage, number=0):
-    return dict(stage._modules[number].linear.named_buffers())
+def buffers_of(worker, number=0):
+    return dict(worker.held.modules[number].linear.named_buffers())
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -25,9 +25,9 @@ def test_a_complex_buffer_stays_complex(dtype):
     turns = torch.exp(1j * FREQUENCIES)
     layers = [Calls(lambda linear, x: (linear(x).float() * linear.turns).imag, turns=turns)]
     expected = plain_loss(layers)
-    stage = first_stage(layers, dtype=dtype)
-    assert loss_with_cuts(stage) == pytest.approx(expected, rel=1e-6 if dtype is torch.float32 else 2e-2)
-    assert torch.equal(buffers_of(stage)["turns"], turns)
+    worker = first_stage(layers, dtype=dtype)
+    assert loss_with_cuts(worker) == pytest.approx(expected, rel=1e-6 if dtype is torch.float32 else 2e-2)
+    assert torch.equal(buffers_of(worker)["turns"], turns)
 
 
 def rotates_and_adds(linear, x):
@@ -40,12 +40,12 @@ def test_frequencies_keep_float32_beside_tables_that_need_the_cast(as_spec, eval
     def make():
         return Calls(rotates_and_adds, table=FREQUENCIES.sin(), frequencies=FREQUENCIES.clone(), mask=torch.ones(WIDTH))
 
-    stage = first_stage([LayerSpec(make) if as_spec else make() for _ in range(2)], dtype=torch.bfloat16)
+    worker = first_stage([LayerSpec(make) if as_spec else make() for _ in range(2)], dtype=torch.bfloat16)
     if evaluates_first:
-        stage.evaluate([0], 0, 2, Vectors.inputs)
-    assert loss_with_cuts(stage, 1) == loss_with_cuts(stage, step=2)
+        worker.stage.evaluate([0], 0, 2, Vectors.inputs)
+    assert loss_with_cuts(worker, 1) == loss_with_cuts(worker, step=2)
     for number in range(2):
-        held = buffers_of(stage, number)
+        held = buffers_of(worker, number)
         assert torch.equal(held["frequencies"], FREQUENCIES)
         assert held["table"].dtype is held["mask"].dtype is torch.bfloat16
 
@@ -65,8 +65,8 @@ def test_a_table_that_would_make_the_output_float32_is_cast():
 def test_frozen_weights_are_cast_like_trained_ones():
     layer = Calls(lambda linear, x: (x.float() @ linear.weight.float()).to(x.dtype)).requires_grad_(False)
     frozen_to_buffers(layer)
-    stage = first_stage([layer, nn.Linear(WIDTH, WIDTH)], dtype=torch.bfloat16)
-    assert {buffer.dtype for buffer in buffers_of(stage).values()} == {torch.bfloat16}
+    worker = first_stage([layer, nn.Linear(WIDTH, WIDTH)], dtype=torch.bfloat16)
+    assert {buffer.dtype for buffer in buffers_of(worker).values()} == {torch.bfloat16}
 
 
 def backbone_and_head():
@@ -79,18 +79,18 @@ def test_a_backbone_in_eval_stays_so_also_after_an_evaluation():
     net = backbone_and_head()
     net[0].eval()
     expected = plain_loss(net)
-    stage = first_stage(net)
-    assert loss_with_cuts(stage, 1) == pytest.approx(expected)
-    stage.evaluate([0], 0, 2, Vectors.inputs)
+    worker = first_stage(net)
+    assert loss_with_cuts(worker, 1) == pytest.approx(expected)
+    worker.stage.evaluate([0], 0, 2, Vectors.inputs)
     net.eval()
-    assert loss_with_cuts(stage, step=2) == pytest.approx(expected)
+    assert loss_with_cuts(worker, step=2) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize("as_spec", [False, True])
 def test_a_model_that_is_in_eval_as_a_whole_stays_so(as_spec):
-    stage = first_stage([LayerSpec(lambda: backbone_and_head().eval())] if as_spec else backbone_and_head().eval())
-    layers = [stage.layers.build(number).eval() for number in range(stage.layers.num_layers)]
-    assert loss_with_cuts(stage) == pytest.approx(plain_loss(layers))
+    worker = first_stage([LayerSpec(lambda: backbone_and_head().eval())] if as_spec else backbone_and_head().eval())
+    layers = [worker.layers.build(number).eval() for number in range(worker.layers.num_layers)]
+    assert loss_with_cuts(worker) == pytest.approx(plain_loss(layers))
 
 
 @pytest.mark.parametrize("trains", [False, True])
@@ -100,9 +100,9 @@ def test_the_modes_of_the_first_step_count(trains):
     net[0].eval()
     without_dropout = plain_loss(net)
     net[0].train(not trains)
-    stage = first_stage(net)
+    worker = first_stage(net)
     net[0].train(trains)
-    assert (loss_with_cuts(stage) != pytest.approx(without_dropout)) is trains
+    assert (loss_with_cuts(worker) != pytest.approx(without_dropout)) is trains
 
 
 def test_a_compiled_module_runs_compiled_on_the_weights_of_its_copy():
@@ -114,7 +114,7 @@ def test_a_compiled_module_runs_compiled_on_the_weights_of_its_copy():
     net = nn.Sequential(nn.Sequential(Calls(lambda linear, x: linear(x).tanh())), nn.Linear(WIDTH, WIDTH))
     expected = plain_loss(net)
     net[0][0].compile(backend=backend, fullgraph=True)
-    stage = first_stage(net, dtype=torch.bfloat16)
-    assert loss_with_cuts(stage, 1) == pytest.approx(expected, rel=2e-2)
+    worker = first_stage(net, dtype=torch.bfloat16)
+    assert loss_with_cuts(worker, 1) == pytest.approx(expected, rel=2e-2)
     assert {tensor.dtype for inputs in runs for tensor in inputs} == {torch.bfloat16}
-    assert len(stage.gradients.largest_magnitudes) == 4
+    assert len(worker.gradients.largest_magnitudes) == 4

@@ -3,12 +3,13 @@
 import pytest
 import torch
 from support.gradients import Found
+from support.stages import split_linears
 
 from elaswave.config import Config
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout, set_streams
 from elaswave.engines.pipeline.layers.layers import Layers
-from elaswave.engines.pipeline.layers.split_backward import DeferredProducts, backward, split_linears
+from elaswave.engines.pipeline.layers.split_backward import DeferredProducts, backward
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.rng_resharding import Streams

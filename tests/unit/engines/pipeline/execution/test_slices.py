@@ -15,6 +15,7 @@ from support.models.groups import (
     UNTRIED,
     Group,
     assert_alike,
+    prepared,
     saved,
     stock_gradients,
     token_batches,
@@ -33,6 +34,7 @@ from elaswave.engines.pipeline.models.comparison import shifted
 from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.engines.pipeline.models.loaded import LoadedLM
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 from elaswave.errors import ConfigError
 from elaswave.state import weight_shards
@@ -118,7 +120,7 @@ def test_a_token_outside_the_vocabulary_is_an_error(token, target):
 def test_a_position_has_little_more_than_half_of_the_weights():
     model = GPT(Model())
     whole = Layers(model, seed=0)
-    profile = ShardedLayers(whole, model, TWO).profile()
+    profile = ShardedLayers(whole, ModelParallelGroup(TWO)).profile()
     held = sum(size for size, (_, index) in zip(profile.unit_elements, profile.slices, strict=True) if index == 0)
     assert held <= 0.55 * whole.parameter_table.num_elements
 
@@ -133,7 +135,7 @@ def test_a_model_of_transformers_has_the_stock_gradients(kind, degrees, tmp_path
     stock = stock_model(kind)
     group = Group(saved(stock, tmp_path), degrees)
     batches = token_batches(degrees.round_size, VOCABULARY)
-    group.positions[0].compare_with_whole(None)
+    group.ranks[0].compare_with_whole(None)
     assert_alike(group.run(batches, recomputes=True), stock_gradients(stock, batches))
     assert group.boundaries[0].shape == (
         (3, 7, 32) if kind in ("granite", "bamba") or degrees.tensor == 1 else (1, 11, 32)
@@ -152,7 +154,7 @@ def test_a_scripts_model_with_unusual_batches(inputs):
     batches = [({"input_ids": tokens} | further.get(inputs, {}), shifted(tokens))]
     given = copy.deepcopy(stock)
     group = Group(LoadedLM(given, checks_loss=True), Degrees(tensor=4))
-    group.positions[0].compare_with_whole(None)
+    group.ranks[0].compare_with_whole(None)
     assert_alike(group.run(batches), stock_gradients(stock, batches))
     torch.testing.assert_close(given.state_dict(), stock.state_dict(), rtol=0, atol=0)
 
@@ -207,7 +209,7 @@ def test_lora_has_the_gradients_of_one_worker_and_half_of_the_frozen_weights(fur
     model = saved(stock_model("llama", tie_word_embeddings=False), tmp_path, lora)
     group = Group(model, TWO)
     batches = token_batches(1, VOCABULARY)
-    group.positions[0].compare_with_whole(None)
+    group.ranks[0].compare_with_whole(None)
     assert_alike(group.run(batches), Group(model, NO_GROUPS).run(batches))
     assert group.stacks[1][1].get_buffer("self_attn.o_proj.base_layer.weight").shape == (32, 16)
 
@@ -216,7 +218,7 @@ def test_lora_has_the_gradients_of_one_worker_and_half_of_the_frozen_weights(fur
 def test_dora_is_refused_as_its_norms_need_whole_rows(tmp_path):
     model = saved(stock_model("llama"), tmp_path, {"r": 4, "target_modules": ["o_proj"], "use_dora": True})
     with pytest.raises(ConfigError, match=r"layer model\.layers\.0.*when a group cuts it"):
-        ShardedLayers(Layers(model, seed=0), model, TWO).compare_with_whole(None)
+        ShardedLayers(Layers(model, seed=0), ModelParallelGroup(TWO)).compare_with_whole(None)
 
 
 @needs("hf", "peft")
@@ -224,7 +226,7 @@ def test_adapters_on_experts_are_refused(tmp_path):
     lora = {"r": 4, "target_modules": ["o_proj"], "target_parameters": ["mlp.experts.down_proj"]}
     model = saved(stock_model("qwen3_moe"), tmp_path, lora)
     with pytest.raises(ConfigError, match=r"layer model\.layers\.0.*when a group cuts it"):
-        ShardedLayers(Layers(model, seed=0), model, Degrees(expert=2)).compare_with_whole(None)
+        ShardedLayers(Layers(model, seed=0), ModelParallelGroup(Degrees(expert=2))).compare_with_whole(None)
 
 
 class LargestWrite(TorchDispatchMode):
@@ -247,11 +249,11 @@ def test_no_position_writes_all_experts_and_yet_has_the_weights_of_one_worker(fi
     stock.save_pretrained(tmp_path, save_original_format=files == "single experts")
     model = CausalLM(stock.config, [] if files == "none" else [tmp_path / "model.safetensors"])
     whole = Layers(model, seed=0)
-    sharded = ShardedLayers(whole, model, Degrees(expert=4))
+    sharded = ShardedLayers(whole, ModelParallelGroup(Degrees(expert=4)))
     sharded.enter(3)
     with LargestWrite() as largest:
         units = [sharded.initial_values(unit) for unit in range(len(sharded.parameter_table.layers_by_unit))]
-        sharded.build_for_computation(1, torch.bfloat16)
+        prepared(sharded, 1, torch.bfloat16)
     assert largest.elements == max(map(len, units)) == 3 * 3 * 64 * 32
     torch.testing.assert_close(weight_shards.joined(weights_of(sharded)), weights_of(whole), rtol=0, atol=0)
 
@@ -268,7 +270,7 @@ def test_no_position_writes_all_experts_and_yet_has_the_weights_of_one_worker(fi
 def test_degrees_that_do_not_suit_a_model_are_refused(kind, degrees, words):
     model = CausalLM(stock_model(kind).config)
     with pytest.raises(ConfigError, match=words):
-        ShardedLayers(Layers(model, seed=0), model, degrees)
+        ShardedLayers(Layers(model, seed=0), ModelParallelGroup(degrees))
 
 
 @with_transformers
@@ -338,7 +340,7 @@ def test_a_scripts_own_layers_have_torchs_gradients(plan):
     loss = SQUARES(plain(INPUTS), INPUTS[..., :3])
     loss.backward()
     group = Group(model, TWO, loss=SQUARES)
-    group.positions[0].compare_with_whole(INPUTS)
+    group.ranks[0].compare_with_whole(INPUTS)
     expected = loss.item(), {name: weight.grad for name, weight in plain.named_parameters()}
     assert_alike(group.run([(INPUTS, INPUTS[..., :3])]), expected)
 
@@ -357,11 +359,11 @@ def test_a_scripts_own_layers_have_torchs_gradients(plan):
 def test_a_wrong_plan_is_refused(plan, words):
     model = own_layers(plan, shifts=True)
     with pytest.raises(ConfigError, match=words):
-        ShardedLayers(Layers(model, seed=0, loss=SQUARES), model, TWO).compare_with_whole(INPUTS)
+        ShardedLayers(Layers(model, seed=0, loss=SQUARES), ModelParallelGroup(TWO)).compare_with_whole(INPUTS)
 
 
 def test_hooks_on_gradients_are_refused():
     model = own_layers(PLAN)
     model[0].norm.weight.register_hook(lambda gradient: gradient.clamp(-1, 1))
     with pytest.raises(ConfigError, match="sees only a part"):
-        ShardedLayers(Layers(model, seed=0, loss=SQUARES), model, TWO).check_gradient_hooks()
+        ShardedLayers(Layers(model, seed=0, loss=SQUARES), ModelParallelGroup(TWO)).check_gradient_hooks()

@@ -3,11 +3,12 @@
 import pytest
 import torch
 from support.gradients import Found
+from support.stages import split_linears
 from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.engines.pipeline.layers.split_backward import DeferredProducts, backward, split_linears
+from elaswave.engines.pipeline.layers.split_backward import DeferredProducts, backward
 
 
 class Net(nn.Module):

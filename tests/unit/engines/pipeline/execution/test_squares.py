@@ -67,27 +67,28 @@ class Singles:
         return x, torch.randint(0, WIDTH, (1, TARGETS), generator=generator)
 
 
-def stage(held=range(DEPTH), layers=None, **options):
+def worker(held=range(DEPTH), layers=None, **options):
     made = empty_stage(layers or layers_of(Chain()), source=Singles(), **options)
     made.loss.targets_per_step = MICRO_BATCHES * TARGETS
-    made.enable_squares(lambda step: step == MEASURED, MICRO_BATCHES)
+    made.loss.samples_per_step = MICRO_BATCHES
+    made.loss.has_single_samples = True
     return hold(made, held)
 
 
 @cache
 def reference(**options):
-    alone = stage(**options)
+    alone = worker(**options)
     for micro_batch in range(MICRO_BATCHES):
         compute([alone], [(0, 0, DEPTH)], micro_batch, step=MEASURED)
     return sums_of([alone])
 
 
 def test_sums_are_mean_squares_of_single_samples():
-    alone = stage()
+    alone = worker()
     expected = {unit: torch.zeros_like(part, dtype=torch.float64) for unit, part in sums_of([alone]).items()}
     for micro_batch in range(MICRO_BATCHES):
-        probe = stage()
-        probe.enable_squares(lambda step: False, MICRO_BATCHES)
+        probe = worker()
+        probe.loss.has_single_samples = False
         compute([probe], [(0, 0, DEPTH)], micro_batch, step=MEASURED)
         for unit, part in sums_of([probe]).items():
             sample = part.double() * 2.0**-44 * MICRO_BATCHES  # of the sample's mean loss
@@ -98,7 +99,8 @@ def test_sums_are_mean_squares_of_single_samples():
 
 
 def test_other_steps_add_gradients():
-    ours, theirs = stage(), empty_stage(layers_of(Chain()), source=Singles())
+    ours, theirs = worker(), empty_stage(layers_of(Chain()), source=Singles())
+    ours.loss.has_single_samples = False
     theirs.loss.targets_per_step = MICRO_BATCHES * TARGETS
     hold(theirs, range(DEPTH))
     losses = [compute([one], [(0, 0, DEPTH)], 0, step=MEASURED + 1) for one in (ours, theirs)]
@@ -109,7 +111,7 @@ def test_other_steps_add_gradients():
 @settings(deadline=None, max_examples=15)
 @given(data=st.data())
 def test_any_segments_and_any_order_give_the_bits_of_one_segment(data):
-    members = [stage(checkpointing=data.draw(st.booleans())) for _ in range(2)]
+    members = [worker(checkpointing=data.draw(st.booleans())) for _ in range(2)]
     routes = []
     for _ in range(MICRO_BATCHES):
         bounds = [0, *sorted(data.draw(st.sets(st.integers(1, DEPTH - 1)))), DEPTH]
@@ -124,24 +126,24 @@ def test_any_segments_and_any_order_give_the_bits_of_one_segment(data):
 
 
 def test_what_is_to_be_added_at_once_waits_for_its_other_parts():
-    alone = stage()
+    alone = worker()
     for micro_batch in range(MICRO_BATCHES):
-        alone.forward(MEASURED, micro_batch, 0, DEPTH, ActivationMessage(), ((0, DEPTH),))
-        alone.backward_input(MEASURED, micro_batch, 0, DEPTH, ActivationMessage(), at_once=True)
-        alone.backward_weight(micro_batch, 0, DEPTH)
+        alone.stage.forward(MEASURED, micro_batch, 0, DEPTH, ActivationMessage(), ((0, DEPTH),))
+        alone.stage.backward_input(MEASURED, micro_batch, 0, DEPTH, ActivationMessage(), at_once=True)
+        alone.stage.backward_weight(micro_batch, 0, DEPTH)
     assert same_sums(sums_of([alone]), reference())
 
 
 def test_a_square_that_is_infinite_is_named():
-    alone = stage()
-    alone.enable_squares(lambda step: True, 10**80)
+    alone = worker()
+    alone.held.modules[DEPTH - 1].register_forward_hook(lambda module, inputs, output: output * 1e25)
     compute([alone], [(0, 0, DEPTH)], 0, step=MEASURED)
     assert "micro-batch 0 has a gradient of inf" in alone.gradients.not_finite.cause
 
 
 @pytest.mark.parametrize("lost", [1, 2, 3])
 def test_layers_whose_sums_were_lost_are_computed_again_alone(lost):
-    members = [stage(), stage()]
+    members = [worker(), worker()]
     for micro_batch in range(MICRO_BATCHES):
         for missing in ((lost, DEPTH), (0, lost)):
             compute(members, [(0, 0, 2), (1, 2, DEPTH)], micro_batch, (missing,), MEASURED)

@@ -29,7 +29,7 @@ from support.stages import (
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.build import Parts
 from elaswave.engines.pipeline.layers.messages import ActivationMessage
 from elaswave.engines.pipeline.layers.spec import LayerSpec
 from elaswave.errors import ConfigError
@@ -64,11 +64,11 @@ def buckets(draw: st.DrawFn, units: tuple[int, ...]) -> list[tuple[int, ...]]:
 def test_any_segments_and_any_order_give_the_bits_of_one_segment(dtype, data, step):
     layers = layers_of()
     routes = [data.draw(ways()) for _ in range(MICRO_BATCHES)]
-    members: dict[int, Stage] = {}
+    members: dict[int, Parts] = {}
     for member in range(3):
         held = sorted({n for way in routes for m, start, stop in way if m == member for n in range(start, stop)})
-        stage = empty_stage(layers, dtype=dtype, checkpointing=data.draw(st.booleans()))
-        members[member] = hold(stage, held, data.draw(buckets(units_of(layers, held))))
+        worker = empty_stage(layers, dtype=dtype, checkpointing=data.draw(st.booleans()))
+        members[member] = hold(worker, held, data.draw(buckets(units_of(layers, held))))
     losses = {}
     for micro_batch in data.draw(st.permutations(range(MICRO_BATCHES))):
         losses[micro_batch] = compute_forward(members, routes[micro_batch], micro_batch, ALL, step)
@@ -112,10 +112,10 @@ def test_nothing_is_kept_of_a_forward_below_all_missing_layers():
     way = [(0, 0, 3), (1, 3, LAYERS)]
     missing = ((4, LAYERS),)
     compute_forward(members, way, 0, missing)
-    outputs = members[0].forward(1, 0, 0, 3, ActivationMessage(), missing)
+    outputs = members[0].stage.forward(1, 0, 0, 3, ActivationMessage(), missing)
     assert not any(x.grad_fn for x in outputs.tensors)
     with pytest.raises(KeyError):
-        members[0].backward_input(1, 0, 0, 3, ActivationMessage())
+        members[0].stage.backward_input(1, 0, 0, 3, ActivationMessage())
 
 
 def test_uses_of_a_tied_weight_on_two_stages_add_up():
@@ -125,37 +125,37 @@ def test_uses_of_a_tied_weight_on_two_stages_add_up():
     assert layers.parameter_table.layers_by_unit[tie] == (0, LAYERS - 1)
     assert torch.equal(first.weights.unit(tie), last.weights.unit(tie))
     compute([first, last], [(0, 0, 3), (1, 3, LAYERS)], 0)
-    parts = [sums_of([stage])[tie] for stage in (first, last)]
+    parts = [sums_of([worker])[tie] for worker in (first, last)]
     assert all(part.any() for part in parts)
     assert not torch.equal(*parts)
     assert torch.equal(parts[0] + parts[1], reference((0,))[1][tie])
 
 
 def test_what_goes_from_segment_to_segment_are_tuples_of_any_dtypes():
-    stage = whole_stage(dtype=torch.bfloat16)
-    received = carried(stage.forward(1, 0, 0, 2, ActivationMessage(), ALL))
+    worker = whole_stage(dtype=torch.bfloat16)
+    received = carried(worker.stage.forward(1, 0, 0, 2, ActivationMessage(), ALL))
     x, tokens = received.tensors
     assert x.dtype == torch.bfloat16
     assert tokens.dtype == torch.int64
     assert received.takes_gradient == (True, False)
-    (loss,) = stage.forward(1, 0, 2, LAYERS, received, ALL).tensors
+    (loss,) = worker.stage.forward(1, 0, 2, LAYERS, received, ALL).tensors
     assert loss.dtype == torch.float32
-    gradients = stage.backward_input(1, 0, 2, LAYERS, ActivationMessage())
+    gradients = worker.stage.backward_input(1, 0, 2, LAYERS, ActivationMessage())
     assert [(gradient.dtype, gradient.shape) for gradient in gradients.tensors] == [(x.dtype, x.shape)]
-    assert stage.backward_input(1, 0, 0, 2, gradients).tensors == ()
+    assert worker.stage.backward_input(1, 0, 0, 2, gradients).tensors == ()
 
 
 def test_unfinished_passes_of_a_step_are_dropped():
-    stage = whole_stage()
-    stage.forward(1, 3, 0, LAYERS, ActivationMessage(), ALL)
-    stage.drop_passes()
+    worker = whole_stage()
+    worker.stage.forward(1, 3, 0, LAYERS, ActivationMessage(), ALL)
+    worker.stage.drop_passes()
     with pytest.raises(KeyError):
-        stage.backward_input(1, 3, 0, LAYERS, ActivationMessage())
-    compute([stage], [(0, 0, LAYERS)], 1)
-    stage.gradients.begin()
+        worker.stage.backward_input(1, 3, 0, LAYERS, ActivationMessage())
+    compute([worker], [(0, 0, LAYERS)], 1)
+    worker.gradients.begin()
     for micro_batch in range(MICRO_BATCHES):
-        compute([stage], [(0, 0, LAYERS)], micro_batch)
-    assert same_sums(sums_of([stage]), reference()[1])
+        compute([worker], [(0, 0, LAYERS)], micro_batch)
+    assert same_sums(sums_of([worker]), reference()[1])
 
 
 def test_the_gradient_is_that_of_the_mean_loss_of_the_whole_batch():
@@ -183,51 +183,49 @@ def test_dropout_is_in_force():
 
 
 def test_layers_that_stay_keep_their_modules_weights_and_sums():
-    stage = hold(empty_stage(), [0, 1, 2], [(0, 1), (2,), (5,)])
-    compute([stage, whole_stage()], [(0, 0, 3), (1, 3, LAYERS)], 0)
-    before, buffer = stage.weights.unit(2), stage.gradients.sums[2,].buffer
-    expected: Sums = sums_of([stage])
-    stage.hold([1, 2, 3], [(1,), (2,), (3,)], 0)
-    assert stage.held_layers == (1, 2, 3)
-    assert stage.weights.unit(2) is before
-    assert stage.gradients.sums[2,].buffer.data_ptr() == buffer.data_ptr()
-    assert torch.equal(stage.weights.unit(1), stage.layers.initial_values(1))
-    assert stage.weights.versions.keys() == {1, 2}
-    assert stage.gradients.set_aside.keys() == {0, 5}
-    assert same_sums({unit: part for unit, part in sums_of([stage]).items() if unit != 3}, expected)
-    stage.weights.put(3, stage.layers.initial_values(3), 0)
-    stage.bind()
-    compute([whole_stage(), stage], [(0, 0, 1), (1, 1, 4), (0, 4, LAYERS)], 1)
-    assert stage.gradients.summed_layers == {0: {0, 1, 2}, 1: {1, 2, 3}}
+    worker = hold(empty_stage(), [0, 1, 2], [(0, 1), (2,), (5,)])
+    compute([worker, whole_stage()], [(0, 0, 3), (1, 3, LAYERS)], 0)
+    before, buffer = worker.weights.unit(2), worker.gradients.sums[2,].buffer
+    expected: Sums = sums_of([worker])
+    worker.held.hold([1, 2, 3], [(1,), (2,), (3,)], 0)
+    assert worker.held.numbers == (1, 2, 3)
+    assert worker.weights.unit(2) is before
+    assert worker.gradients.sums[2,].buffer.data_ptr() == buffer.data_ptr()
+    assert torch.equal(worker.weights.unit(1), worker.layers.initial_values(1))
+    assert worker.weights.versions.keys() == {1, 2}
+    assert worker.gradients.set_aside.keys() == {0, 5}
+    assert same_sums({unit: part for unit, part in sums_of([worker]).items() if unit != 3}, expected)
+    worker.weights.put(3, worker.layers.initial_values(3), 0)
+    worker.held.bind()
+    compute([whole_stage(), worker], [(0, 0, 1), (1, 1, 4), (0, 4, LAYERS)], 1)
+    assert worker.gradients.summed_layers == {0: {0, 1, 2}, 1: {1, 2, 3}}
 
 
-def test_holding_the_same_layers_only_drops_unfinished_passes():
-    stage = whole_stage()
-    stage.forward(1, 0, 0, LAYERS, ActivationMessage(), ALL)
-    weights, sums = stage.weights, stage.gradients.sums
-    stage.hold(range(LAYERS), weights.buckets.keys, 5)
-    assert stage.weights is weights
-    assert stage.gradients.sums == sums
-    with pytest.raises(KeyError):
-        stage.backward_input(1, 0, 0, LAYERS, ActivationMessage())
+def test_holding_the_same_layers_changes_nothing():
+    worker = whole_stage()
+    buckets, sums = worker.weights.buckets, worker.gradients.sums
+    worker.held.hold(range(LAYERS), buckets.keys, 5)
+    assert worker.weights.buckets is buckets
+    assert worker.gradients.sums == sums
+    assert not worker.weights.missing_units(0)
 
 
 def test_a_layer_that_is_not_held_cannot_be_computed():
     with pytest.raises(KeyError):
-        hold(empty_stage(), [0, 1]).forward(1, 0, 0, 3, ActivationMessage(), ALL)
+        hold(empty_stage(), [0, 1]).stage.forward(1, 0, 0, 3, ActivationMessage(), ALL)
 
 
 def test_the_next_version_of_the_weights_is_computed_with_wherever_it_lies():
-    stage, way = whole_stage(), [(0, 0, LAYERS)]
-    (key,) = stage.weights.buckets.keys
-    initial = torch.cat([stage.weights.unit(unit) for unit in key])
-    before = compute([stage], way, 0)
+    worker, way = whole_stage(), [(0, 0, LAYERS)]
+    (key,) = worker.weights.buckets.keys
+    initial = torch.cat([worker.weights.unit(unit) for unit in key])
+    before = compute([worker], way, 0)
     for version, factor in enumerate((1.5, 1.0), start=1):
-        stage.weights.begin_version()
-        stage.weights.flat(key).copy_(initial * factor)
-        stage.weights.mark_filled(key, version)
-        stage.bind()
-        assert (compute([stage], way, 0) == before) == (factor == 1.0)
+        worker.weights.begin_version()
+        worker.weights.flat(key).copy_(initial * factor)
+        worker.weights.mark_filled(key, version)
+        worker.held.bind()
+        assert (compute([worker], way, 0) == before) == (factor == 1.0)
 
 
 # -- what is refused -------------------------------------------------------------------------------------------
@@ -275,22 +273,22 @@ class Loud(nn.Module):
     [(torch.inf, "0.token.weight: micro-batch 4 has a gradient of (inf|nan)"), (torch.nan, "0.token.weight: .* nan")],
 )
 def test_a_gradient_that_is_not_finite_names_parameter_micro_batch_and_value(factor, told):
-    stage = whole_stage(layers_of(Toy(Loud(factor))))
-    stage.forward(1, 4, 0, 2, ActivationMessage(), ((0, 2),))
-    stage.backward_input(1, 4, 0, 2, ActivationMessage())
-    stage.backward_weight(4, 0, 2)
-    assert re.match(rf"{told}; .*optimizer.lr", stage.gradients.not_finite.cause)
+    worker = whole_stage(layers_of(Toy(Loud(factor))))
+    worker.stage.forward(1, 4, 0, 2, ActivationMessage(), ((0, 2),))
+    worker.stage.backward_input(1, 4, 0, 2, ActivationMessage())
+    worker.stage.backward_weight(4, 0, 2)
+    assert re.match(rf"{told}; .*optimizer.lr", worker.gradients.not_finite.cause)
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_immediate_and_deferred_gradients_give_the_same_sums(dtype):
     stages = [whole_stage(layers_of(), dtype=dtype) for _ in range(2)]
     missing = ((0, 1), (2, LAYERS))
-    for stage, at_once in zip(stages, (False, True), strict=True):
+    for worker, at_once in zip(stages, (False, True), strict=True):
         for micro_batch in range(MICRO_BATCHES):
-            stage.forward(1, micro_batch, 0, LAYERS, ActivationMessage(), missing)
-            stage.backward_input(1, micro_batch, 0, LAYERS, ActivationMessage(), at_once=at_once)
-            stage.backward_weight(micro_batch, 0, LAYERS)
+            worker.stage.forward(1, micro_batch, 0, LAYERS, ActivationMessage(), missing)
+            worker.stage.backward_input(1, micro_batch, 0, LAYERS, ActivationMessage(), at_once=at_once)
+            worker.stage.backward_weight(micro_batch, 0, LAYERS)
     assert same_sums(sums_of([stages[0]]), sums_of([stages[1]]))
 
 
@@ -299,12 +297,12 @@ def test_parameters_that_nothing_uses_have_zero_gradients():
         def forward(self, x):
             return x
 
-    stage = whole_stage(layers_of(Toy(Idle(2, 2))))
-    compute([stage], [(0, 0, 2)], 0)
-    sums = sums_of([stage])
+    worker = whole_stage(layers_of(Toy(Idle(2, 2))))
+    compute([worker], [(0, 0, 2)], 0)
+    sums = sums_of([worker])
     assert sums[0].any()
     assert not sums[1].any()
-    assert stage.gradients.summed_layers == {0: {0, 1}}
+    assert worker.gradients.summed_layers == {0: {0, 1}}
 
 
 class Noisy:
@@ -368,16 +366,16 @@ def test_a_layer_may_begin_to_draw_late():
         torch.manual_seed(1)
         stages.append(whole_stage(layers_of(Noisy())))
     late, early = stages
-    early._modules[2].left = 0
+    early.held.modules[2].left = 0
     for micro_batch in range(MICRO_BATCHES):
-        one, other = (compute([stage], [(0, 0, 4)], micro_batch, ((0, 4),)) for stage in (late, early))
+        one, other = (compute([worker], [(0, 0, 4)], micro_batch, ((0, 4),)) for worker in (late, early))
     assert one == other
 
 
 def test_layers_that_keep_something_from_one_micro_batch_to_the_next_are_refused():
-    stage = whole_stage(layers_of(Toy(nn.InstanceNorm1d(5, track_running_stats=True))))
+    worker = whole_stage(layers_of(Toy(nn.InstanceNorm1d(5, track_running_stats=True))))
     with pytest.raises(ConfigError, match=r"layer 1'?: changes its buffers? .*in forward; keep nothing"):
-        stage.forward(1, 0, 0, 2, ActivationMessage(), ((0, 2),))
+        worker.stage.forward(1, 0, 0, 2, ActivationMessage(), ((0, 2),))
 
 
 def test_buffers_that_are_only_read_or_made_on_first_use_are_welcome():
@@ -391,8 +389,8 @@ def test_buffers_that_are_only_read_or_made_on_first_use_are_welcome():
             self.cached = self.shift * 2 if self.cached is None else self.cached
             return x + self.cached
 
-    stage = whole_stage(layers_of(Toy(Shifted())))
-    assert compute([stage], [(0, 0, 2)], 0) == compute([stage], [(0, 0, 2)], 0)
+    worker = whole_stage(layers_of(Toy(Shifted())))
+    assert compute([worker], [(0, 0, 2)], 0) == compute([worker], [(0, 0, 2)], 0)
 
 
 def test_the_first_layer_may_take_a_dict_and_the_last_may_return_one():
@@ -417,6 +415,6 @@ def test_the_first_layer_may_take_a_dict_and_the_last_may_return_one():
         def loss_sum(self, output, targets):
             return functional.cross_entropy(output["logits"].float().flatten(0, 1), targets.flatten(), reduction="sum")
 
-    stage = whole_stage(layers_of(Net()), source=Named(), dtype=torch.bfloat16)
-    compute([stage], [(0, 0, 2)], 0)
-    assert sums_of([stage])[1].any()
+    worker = whole_stage(layers_of(Net()), source=Named(), dtype=torch.bfloat16)
+    compute([worker], [(0, 0, 2)], 0)
+    assert sums_of([worker])[1].any()

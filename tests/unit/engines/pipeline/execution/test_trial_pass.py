@@ -132,7 +132,7 @@ def test_a_backward_pass_that_the_job_cannot_follow_is_refused(function, reason,
 def test_a_function_that_adds_a_gradient_is_refused_only_where_a_group_shares_the_micro_batch(monkeypatch):
     layers = [*linears(), Calls(lambda linear, x: AddsLoss.apply(x, linear(x).sum()))]
     loss_with_cuts(first_stage(layers))
-    monkeypatch.setattr("elaswave.engines.pipeline.execution.stage.TrialPass", shared_trial)
+    monkeypatch.setattr("elaswave.engines.pipeline.execution.trials.TrialPass", shared_trial)
     with pytest.raises(ConfigError, match=f"layer 3.*AddsLossBackward adds the gradient.*{REMEDY}"):
         loss_with_cuts(first_stage(layers))
 
@@ -153,13 +153,13 @@ def test_logs_computed_weights_and_garbage_are_no_losses():
     prune.l1_unstructured(layers[1].linear, "weight", 0.5)
     with pytest.warns(FutureWarning):
         nn.utils.weight_norm(layers[2].linear)
-    stage = first_stage(layers)
-    assert loss_with_cuts(stage, 4) == loss_with_cuts(stage, 4, step=2)
+    worker = first_stage(layers)
+    assert loss_with_cuts(worker, 4) == loss_with_cuts(worker, 4, step=2)
 
 
 def test_random_models_pass_with_the_bits_that_they_have_without_a_trial(monkeypatch):
     for net, shape, _ in filter(runs_in_torch, map(draw_model, range(12))):
         monkeypatch.setattr(Vectors, "inputs", torch.randn(shape))
         monkeypatch.setattr(Vectors, "targets", torch.randn(shape[0], shape[2]))
-        stage = first_stage(net, loss_sum)
-        assert loss_with_cuts(stage, 2) == loss_with_cuts(stage, 2, step=2)
+        worker = first_stage(net, loss_sum)
+        assert loss_with_cuts(worker, 2) == loss_with_cuts(worker, 2, step=2)

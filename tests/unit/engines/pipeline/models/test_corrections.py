@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 import torch
+from support.configured import train
 from support.frameworks.deepspeed_pipelines import CASES
 from support.huggingface import ROWS, save_config
 from support.lazy import Lazy, needs
@@ -23,7 +24,6 @@ from elaswave.integrations.deepspeed.pipeline import Pipeline
 from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.checkpoint.export import read_parameters
 from elaswave.state.checkpoint.manifests import read_manifest
-from elaswave.train import train
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
 HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"

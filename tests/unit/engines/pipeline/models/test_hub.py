@@ -9,6 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from unittest.mock import Mock
 
 import pytest
+from support.configured import train
 from support.huggingface import SHAPE
 from support.lazy import Lazy, needs
 from support.training import ROOT
@@ -21,7 +22,6 @@ from elaswave.engines.pipeline.export import _tokenizer
 from elaswave.engines.pipeline.models.hub import download_weights
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import write_config
-from elaswave.train import train
 
 transformers, tokenizers, pytestmark = Lazy("transformers"), Lazy("tokenizers"), needs("hf", "transformers")
 huggingface_hub = Lazy("huggingface_hub")

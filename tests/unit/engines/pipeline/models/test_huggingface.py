@@ -3,6 +3,7 @@
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
+from support.configured import train
 from support.huggingface import ROWS, SHAPE, save_config
 from support.lazy import Lazy, needs
 
@@ -14,7 +15,6 @@ from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.checkpoint.export import export
 from elaswave.state.checkpoint.folders import resolve
-from elaswave.train import train
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
 KINDS = {

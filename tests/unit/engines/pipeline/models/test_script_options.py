@@ -182,15 +182,15 @@ def test_activation_checkpointing_recomputes_blocks_and_changes_no_bit(kind, opt
 def test_checkpointed_adapters_have_the_same_bits_wherever_they_are_cut():
     pytest.importorskip("peft")
 
-    def stage():
+    def worker():
         net = make_model("llama")
         net.gradient_checkpointing_enable({"use_reentrant": True})
         return whole_stage(layers_of(LoadedLM(with_lora(net, lora_dropout=0.2), checks_loss=True)))
 
-    alone = stage()
+    alone = worker()
     expected = compute([alone], [(0, 0, 7)], 0)
     for cut in (1, 3):
-        two = [stage(), stage()]
+        two = [worker(), worker()]
         assert compute(two, [(0, 0, cut), (1, cut, 7)], 0) == expected
         assert same_sums(sums_of([alone]), sums_of(two))
 
@@ -202,9 +202,9 @@ def test_rotary_frequencies_keep_float32_under_bf16(kind, origin, tmp_path, monk
     stock.save_pretrained(tmp_path)
     named = Model(name="transformers", path=str(tmp_path), sequence_length=16)
     model = build_model(named, 1) if origin == "config" else LoadedLM(stock, checks_loss=True)
-    stage = whole_stage(layers_of(model), dtype=torch.bfloat16)
-    way = [(0, 0, stage.layers.num_layers)]
-    compute([stage], way, 0)
+    worker = whole_stage(layers_of(model), dtype=torch.bfloat16)
+    way = [(0, 0, worker.layers.num_layers)]
+    compute([worker], way, 0)
     rotary = stock.model.rotary_emb
     used, forward = [], type(rotary).forward
 
@@ -213,7 +213,7 @@ def test_rotary_frequencies_keep_float32_under_bf16(kind, origin, tmp_path, monk
         return forward(self, *arguments, **options)
 
     monkeypatch.setattr(type(rotary), "forward", noting_forward)
-    compute([stage], way, 1)
+    compute([worker], way, 1)
     assert used
     torch.testing.assert_close(used, [dict(rotary.named_buffers())] * len(used), rtol=0, atol=0)
 

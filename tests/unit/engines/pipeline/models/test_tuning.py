@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.configured import train
 from support.huggingface import ROWS, SHAPE, save_config
 from support.lazy import Lazy, needs
 from support.scripts.pretrained_script import BIAS, KINDS, balance, make_model, make_samples
@@ -21,7 +22,6 @@ from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models import stored_weights
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.errors import ConfigError
-from elaswave.train import train
 
 transformers, peft, pytestmark = Lazy("transformers"), Lazy("peft"), needs("peft", "peft")
 TOKENS = ROWS[:1]  # the only sample

@@ -1,0 +1,153 @@
+"""Tries held layers out on copies of their input, before a pass and after it; `layers.trial_pass` has the checks."""
+
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import torch
+
+from elaswave.engines.pipeline.execution.held_layers import HeldLayers, Segment
+from elaswave.engines.pipeline.execution.layer_calls import LayerCalls
+from elaswave.engines.pipeline.layers.boundary import Between, Opaque
+from elaswave.engines.pipeline.layers.buffers import cast_where_needed
+from elaswave.engines.pipeline.layers.module_copies import KEEP_NOTHING, ChangeWatch
+from elaswave.engines.pipeline.losses.loss import Loss
+from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
+from elaswave.errors import ConfigError
+from elaswave.state.rng_resharding import restoring
+lazy from elaswave.engines.pipeline.layers.contents import Contents, Slot, restoring_contents
+lazy from elaswave.engines.pipeline.layers.trial_pass import TrialLayer, TrialPass, depends_on, with_inputs
+
+
+class Trials:
+    """The trials of one worker's layers. They leave no trace in the layers, the sums or the generators.
+
+    Attributes:
+        step: the step in which each segment gets a `TrialPass`; 0 for none.
+    """
+
+    def __init__(self, held: HeldLayers, calls: LayerCalls, loss: Loss, group: ModelParallelGroup) -> None:
+        self._held = held
+        self._layers = held.layers
+        self._calls = calls
+        self._loss = loss
+        self._group = group
+        self.step = 0
+        self._writing_layers = set[str]()  # those that have written anything in a trial
+        self._tried_segments = set[tuple[int, int]]()
+
+    def before_pass(self, segment: Segment) -> None:
+        """Run the trials that are due for a segment, and begin to watch its layers."""
+        held = self._held
+        (step, _), start, stop, *_ = segment
+        if held.follower is not None:
+            held.last_segments[start, stop] = segment
+        self.try_buffers(segment)
+        is_untried = step == self.step and (start, stop) not in self._tried_segments
+        if (is_untried and self._layers.has_foreign_code) or not held.untried_layers.isdisjoint(range(start, stop)):
+            self.try_pass(segment)
+        for number in range(start, stop):
+            held.watches[number].begin()
+
+    def after_pass(self, segment: Segment) -> None:
+        """Raise ConfigError if an output depends on buffers that the pass has written; else let the layers do that."""
+        watches = self._held.watches
+        written = {n: changed for n in range(segment.start, segment.stop) if (changed := watches[n].end())}
+        if not written:
+            return
+        slots = {(n, x.path): [Slot(x.owner_buffers, x.key)] for n, changed in written.items() for x in changed}
+        for number, changed in written.items():
+            watches[number].renew(ignored=changed)
+            self._writing_layers.add(self._layers.names[number])
+        for _, (number, path) in self.readers(segment, slots):
+            why = f"changes its buffer {path} in forward; {KEEP_NOTHING}"
+            raise ConfigError("model", f"layer {self._layers.names[number]}", why)
+
+    def try_buffers(self, segment: Segment) -> None:
+        """Choose the dtypes of the buffers of a segment's new layers."""
+        held = self._held
+        untried = held.untried_buffers.intersection(range(segment.start, segment.stop))
+        if not untried:
+            return
+
+        def call(number: int, x: Between) -> Between:
+            with self._undoing([number]):
+                return self._calls.call(number, segment.samples, x)
+
+        def outputs(number: int, x: Between) -> Sequence[torch.Tensor]:
+            return call(number, x.copy()).tensors
+
+        with torch.no_grad(), held.leaving_no_trace(), self._group.alone():
+            x = segment.enter()[0].copy()
+            for number in range(segment.start, max(untried) + 1):
+                if number in untried:
+                    module = held.modules[number]
+                    cast_where_needed(module, held.weights.dtype, partial(outputs, number, x))
+                    held.watches[number] = ChangeWatch(self._layers.names[number], module)
+                    if held.follower is not None:
+                        held.follower.note_copy(number, module)
+                x = call(number, x)
+                held.watches[number].renew()
+        held.untried_buffers -= untried
+
+    def try_pass(self, segment: Segment) -> None:
+        """Run a `TrialPass` through the layers of a segment."""
+        with self._trial(segment) as layers:
+            trial = TrialPass(
+                layers,
+                self._outside(),
+                may_be_cut=self._calls.may_be_cut,
+                ends_in_loss=segment.stop == self._layers.num_layers,
+                is_shared=self._group.tensor > 1,
+            )
+            self._writing_layers.update(trial.run(segment.enter))
+        self._tried_segments.add((segment.start, segment.stop))
+        self._held.untried_layers.difference_update(range(segment.start, segment.stop))
+
+    def readers(self, segment: Segment, slots: Mapping[Any, Sequence[Slot]]) -> list[tuple[int, Any]]:
+        """Return the layers of a segment whose outputs depend on some of these slots, each with the slots' key."""
+        found = []
+        outside = self._outside()
+        with self._trial(segment) as layers:
+            for offset, (x, contents) in enumerate(with_inputs(layers, segment.enter()[0], outside)):
+                reads = partial(depends_on, layers[offset], x, contents=[contents, outside])
+                if reads([*chain.from_iterable(slots.values())]):
+                    found += [(segment.start + offset, key) for key, some in slots.items() if reads(some)]
+        return found
+
+    def uncounted(self, numbers: Iterable[int]) -> AbstractContextManager[None]:
+        """Return the context of calls that only repeat others, and that those layers which keep notes don't count."""
+        writing = [number for number in numbers if self._layers.names[number] in self._writing_layers]
+        return self._undoing(writing) if writing else nullcontext()
+
+    def _undoing(self, numbers: Collection[int]) -> AbstractContextManager[None]:
+        """Return a context at whose end all is undone that some held layers have written in it."""
+        return restoring_contents(Contents({str(n): self._held.modules[n] for n in numbers}, is_exact=True))
+
+    def _outside(self) -> Contents:
+        return Contents({}) if self._held.follower is None else self._held.follower.look()
+
+    @contextmanager
+    def _trial(self, segment: Segment) -> Generator[list[TrialLayer]]:
+        """Give the layers of a segment for trials, in which each call gets the same random numbers."""
+        samples, start, stop, _, targets = segment
+        held, calls = self._held, self._calls
+
+        def call(number: int, x: Between) -> Between:
+            with restoring(calls.seeded.generators):  # the step's own pass refuses a loss that draws
+                output = calls.call(number, samples, x, calls.new_seeded())
+                is_last = number == self._layers.num_layers - 1
+                return Opaque(self._loss.sum_and_count(output.value(), targets)[0]) if is_last else output
+
+        names, shared = self._layers.names, self._layers.shared_attributes
+        followed = () if held.follower is None else self._layers.script_modules.modules
+        calls.streams.select(*samples)
+        with torch.enable_grad(), held.leaving_no_trace(), self._group.alone():
+            yield [
+                TrialLayer(names[n], held.modules[n], partial(call, n), shared[n], n in followed)
+                for n in range(start, stop)
+            ]
+        for number in range(start, stop):
+            held.watches[number].renew()

@@ -1,0 +1,117 @@
+"""Prepares a new layer for training, by one ordered list of transforms.
+
+A transform may change the layer, and names the modules whose `forward` is to get a wrapper. A later transform's
+wrappers lie around an earlier one's, so the order of `TRANSFORMS` decides the bits. Hooks won't do in their place, as a
+script's module shares its hooks with the copy that computes.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+
+from elaswave.engines.pipeline.layers.buffers import cast_weights
+from elaswave.engines.pipeline.layers.dropout import MaskSource, set_streams
+from elaswave.engines.pipeline.layers.embeddings import PROTECTED, NoteRows, forward_with_copies, limited_weights
+from elaswave.engines.pipeline.layers.spec import PipelineModel, ShellLayer
+from elaswave.engines.pipeline.layers.split_backward import splittable_forward
+lazy from elaswave.engines.pipeline.layers.compilation import LayerCompiler
+
+Wrappers = Iterable[tuple[nn.Module, Callable[..., Any]]]
+"""Modules, each with a function that is called in place of its `forward`: with that `forward`, then its arguments."""
+
+
+class Sharder(Protocol):
+    """Turns a whole layer into this rank's part of it; see `parallel.sharding`."""
+
+    def defer_row_biases(self, layer: nn.Module) -> Wrappers: ...
+
+    def shard(self, layer: nn.Module) -> Wrappers: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LayerOptions:
+    """What transforms know about one layer of a `model`. A transform whose option is None does nothing.
+
+    Attributes:
+        streams: the source of dropout masks.
+        note_rows: gets the rows that an embedding with `max_norm` has renormalised.
+    """
+
+    model: PipelineModel | None = None
+    name: str = ""
+    dtype: torch.dtype = torch.float32
+    sharder: Sharder | None = None
+    compiler: "LayerCompiler | None" = None  # noqa: UP037 (a field would resolve the lazy import)
+    streams: MaskSource | None = None
+    note_rows: NoteRows | None = None
+
+
+Transform = Callable[[nn.Module, LayerOptions], Wrappers | None]
+
+
+def defer_row_biases(layer: nn.Module, options: LayerOptions) -> Wrappers:
+    """Leave the bias out of each product that a group sums, as `shard` adds it once."""
+    return () if options.sharder is None else options.sharder.defer_row_biases(layer)
+
+
+def split_backward(layer: nn.Module, options: LayerOptions) -> Wrappers:
+    """Let plain linear modules postpone their weights' gradients, unless the layer is compiled."""
+    if options.compiler is not None and _block_of(layer) is not None:
+        return ()
+    linears = (module for module in layer.modules() if type(module) is nn.Linear and "forward" not in vars(module))
+    return [(linear, partial(splittable_forward, linear)) for linear in linears]
+
+
+def shard(layer: nn.Module, options: LayerOptions) -> Wrappers:
+    """Keep this rank's weight shards, and add the collectives of its model-parallel group."""
+    return () if options.sharder is None else options.sharder.shard(layer)
+
+
+def cast_to_precision(layer: nn.Module, options: LayerOptions) -> None:
+    cast_weights(layer, options.dtype)
+
+
+def compile_block(layer: nn.Module, options: LayerOptions) -> Wrappers:
+    """Let a layer's block compile at its first call."""
+    if options.compiler is not None and (block := _block_of(layer)) is not None:
+        yield block, options.compiler.wrapper_for(options.name, block)
+
+
+def key_dropout(layer: nn.Module, options: LayerOptions) -> None:
+    set_streams(layer, options.streams)
+
+
+def protect_embeddings(layer: nn.Module, options: LayerOptions) -> Wrappers:
+    """Let the layer compute with copies of embeddings that have a `max_norm`, which torch would change in place."""
+    if options.note_rows is not None and limited_weights(layer):
+        vars(layer)[PROTECTED] = True
+        yield layer, partial(forward_with_copies, layer, options.note_rows)
+
+
+TRANSFORMS: list[Transform] = [
+    defer_row_biases,
+    split_backward,
+    # A conversion of linear modules, as to another precision, goes here: around their products, inside collectives.
+    shard,
+    cast_to_precision,
+    compile_block,
+    key_dropout,
+    protect_embeddings,
+]
+
+
+def prepare_layer(layer: nn.Module, options: LayerOptions, transforms: Sequence[Transform] = TRANSFORMS) -> nn.Module:
+    """Apply the transforms to a new copy of a layer, in order, and return that copy."""
+    for transform in transforms:
+        for module, wrapper in transform(layer, options) or ():
+            module.forward = partial(wrapper, module.forward)
+    return layer
+
+
+def _block_of(layer: nn.Module) -> nn.Module | None:
+    """Return the part of a layer that is compiled: all of it, or in a shell only a block."""
+    return layer.own_block if isinstance(layer, ShellLayer) else layer
