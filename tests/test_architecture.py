@@ -79,6 +79,19 @@ def test_no_file_imports_in_a_circle_even_for_types_or_by_name():
     TopologicalSorter(imports).prepare()  # raises CycleError, which names the files
 
 
+def test_the_pipeline_has_few_loose_files_a_small_stage_and_one_place_that_wraps_modules():
+    pipeline = PACKAGE / "engines/pipeline"
+    assert len([*pipeline.glob("*.py")]) <= 12
+    assert sum("elaswave.engines.pipeline.execution.stage.Stage" in imports_of(path) for path in MODULES) <= 5
+
+    def assigned_in(path: Path) -> set[str]:
+        nodes = ast.walk(parse(path))
+        return {node.attr for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)}
+
+    assert len(assigned_in(pipeline / "execution/stage.py")) <= 20
+    assert [path.name for path in pipeline.rglob("*.py") if "forward" in assigned_in(path)] == ["transforms.py"]
+
+
 def test_types():
     check("pyrefly", "check")
 

@@ -18,7 +18,7 @@ the same bits; see `philox`.
 Other code draws from the generators of torch, Python and numpy. `seed` gives them a key before that code runs, and
 `restoring` gives them their states back afterwards.
 
-Read next, in `engines.pipeline`: `KeyedDropout` in `models.transformer`, `SeededLayers` in `execution.modules`, and
+Read next, in `engines.pipeline`: `KeyedDropout` in `layers.dropout`, `SeededLayers` in `layers.seeding`, and
 `SeededLoading` in `data.torch_dataset`.
 """
 

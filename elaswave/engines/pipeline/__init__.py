@@ -5,16 +5,17 @@ interrupted step. Begin with `engine`, or with the file of a mechanism:
 
     micro-batch resharding   planner/microbatch_resharding
     pipeline resharding      planner/pipeline_resharding
-    asynchronous migration   migration
+    asynchronous migration   shards/migration
     DVFS                     planner/dvfs
     interleaved ZeRO         elaswave/state/zero/interleaved_layout
     in-memory snapshots      elaswave/state/zero/snapshots
     RNG resharding           elaswave/state/rng_resharding
     dynamic communicator     elaswave/communicator/dynamic
 
-A step can be read in three files: `elaswave/core/step` has the order of its phases, `step` the phases themselves, and
-`execution/executor` the passes. A recovery goes from `engine` through `online_planner`, `recovery_reports`, `origin`,
-`restore`, `remaining_work` and `migration`. All these files use the following terms:
+The model lies in `layers`, `losses`, `parallel`, `models`, `optimizer` and `data`, which know no member, plan or shard.
+All else keeps it alive; `build` joins the two halves. A step can be read in three files: `elaswave/core/step` has the
+order of its phases, `step` the phases themselves, and `execution/executor` the passes. A recovery goes from `engine`
+through `replanning` and `recovery` to `shards/migration`. All these files use the following terms:
 
 - A *member* is a worker of the present view, the agreed list of workers. It is known by its index in that list.
 - A *segment* is a run of consecutive layers that one worker computes for a micro-batch.
@@ -23,6 +24,6 @@ A step can be read in three files: `elaswave/core/step` has the order of its pha
 - A *bucket* is the flat buffer of all units that the same workers hold. It is reduced and gathered at once.
 - A *version* is the state after the step with that number.
 
-For an activation between GPUs, `exchange` chooses the transport, `planner/timetable` orders the transfers, and
+For an activation between GPUs, `phases/exchange` chooses the transport, `planner/timetable` orders the transfers, and
 `execution/device_messages` posts and checks them.
 """

@@ -106,7 +106,16 @@ def test_what_a_group_cannot_cut_is_refused(one_group, tmp_path: Path) -> None:
         train_alone(tmp_path, parallelism={"tensor": 2}, model=model)
 
 
-def test_mates_wait_for_a_newcomer_while_complete_groups_take_their_layers(starter, folder: Path, one_group) -> None:
+def test_a_transform_from_outside_the_package_survives_a_kill(starter, tmp_path: Path, one_group) -> None:
+    config = CONFIG.replace("[model]", '[model]\nname = "support.models.rounding:RoundedGPT"')
+    healthy = history_of(starter, tmp_path / "healthy", workers=2, config=config, overrides=[TENSOR])
+    faults = fault([1], "backward", 5)
+    killed = history_of(starter, tmp_path / "killed", config=config, faults=faults, overrides=[TENSOR, TWO_STAGES])
+    assert [1] in [event.lost for event in killed.recovered]
+    assert digests(killed) == digests(healthy) != one_group[1]
+
+
+def test_ranks_wait_for_a_newcomer_while_complete_groups_take_their_layers(starter, folder: Path, one_group) -> None:
     """In step 6 both groups lose a member, so the job waits. In step 10 a whole group dies."""
     faults = fault([1], "backward", 2) + fault(range(4), "step", 3, what="hold", for_s=HELD_S)
     faults += fault([0, 3], "vote", 6, until=6) + '[[fault]]\ngroup = 1\nstep = 10\nphase = "gather"\n'
@@ -122,7 +131,7 @@ def test_mates_wait_for_a_newcomer_while_complete_groups_take_their_layers(start
     assert not report.failures
     table = period_table(report.throughput, "tokens", 200)
     assert "rank 0 became idle" in table
-    assert "8 | 8" in table, "mates compute the same micro-batches"
+    assert "8 | 8" in table, "a group's ranks compute the same micro-batches"
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ These things work as in torch:
 - With `weight_norm`, `prune` and `parametrizations.orthogonal`, the underlying parameters are trained.
 - Dropout and other random draws depend on seed, step, micro-batch and layer, not on the worker; see `seeding`.
 - A parameter with `requires_grad_(False)` before `job.pipeline` keeps its value.
-- What the script changes in its modules, such as their modes, counts from the next step on; see `following`.
+- What the script changes in its modules, such as their modes, counts from the next step on; see `execution.following`.
 - A module on which `compile()` was called runs compiled.
 - The gradient of `nn.Embedding(sparse=True)` is made dense.
 - With `nn.Embedding(max_norm=...)`, the rows that a step looks up are renormalised before its update. An evaluation

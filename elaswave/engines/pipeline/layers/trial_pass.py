@@ -48,7 +48,7 @@ class TrialLayer(NamedTuple):
     """A layer of the pass. The `call` of the model's last layer also computes the loss.
 
     `shared` has the paths of its attributes that other layers hold, too. `is_followed` tells that the script has its
-    original, so that all workers try whether they need what it keeps; see `following`.
+    original, so that all workers try whether they need what it keeps; see `execution.following`.
     """
 
     name: str

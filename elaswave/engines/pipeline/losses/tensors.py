@@ -2,7 +2,7 @@
 
 Parameters that the job trains form a further layer after the model's last one. So they are sharded, clipped and stored
 like any weight, and one of the model is a weight that two layers share. The loss itself is not copied: while it runs,
-its operations get that layer's tensors in place of the script's. `loss_gradients` serves the other parameters.
+its operations get that layer's tensors in place of the script's. `gradients` serves the other parameters.
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence

@@ -6,7 +6,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from deepspeed.pipe import LayerSpec
 from torch import nn
 from torch.nn import functional
 
@@ -14,7 +13,7 @@ from elaswave.base.degrees import Degrees
 from elaswave.base.user_code import is_of_product
 from elaswave.config import Model
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout
-from elaswave.engines.pipeline.layers.spec import PipelineModel, ShardTrial
+from elaswave.engines.pipeline.layers.spec import LayerSpec, PipelineModel, ShardTrial
 from elaswave.engines.pipeline.losses.next_token import next_token_loss
 
 INIT_STD = 0.02

@@ -63,7 +63,7 @@ class StageGradients:
         self._added_magnitudes: dict[tuple[SumTarget, int], float] = {}  # of a weight in one layer and micro-batch
         self.renormalized_rows: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
         self.expert_loads: dict[int, torch.Tensor] = {}  # tokens per expert, by index of the router's bias
-        self.of_loss: dict[int, dict[torch.Tensor, torch.Tensor]] = {}  # by micro-batch; see `loss_gradients`
+        self.of_loss: dict[int, dict[torch.Tensor, torch.Tensor]] = {}  # by micro-batch; see `losses.gradients`
         self.needs_true_size = False  # foreign code is in a backward pass; see `backward_watch`
         self.not_finite: NotFinite | None = None  # the least of what has spoiled the sums
         self.are_spent = False  # the sums' memory holds something else by now, so a recovery can't keep them

@@ -1,9 +1,9 @@
 """Asynchronous migration: optimizer state moves into a new layout while the interrupted step is computed.
 
 After a failure, workers get other layers and other ZeRO shards. Waiting for all of that state would stall the job. But
-a layer needs only its weights to be computed, and `restore` has fetched those. Master weights and optimizer state are
-first needed for the update, so they travel meanwhile (ElasWave, https://arxiv.org/abs/2510.00606, "non-blocking
-migration"):
+a layer needs only its weights to be computed, and `recovery.restore` has fetched those. Master weights and optimizer
+state are first needed for the update, so they travel meanwhile (ElasWave, https://arxiv.org/abs/2510.00606,
+"non-blocking migration"):
 
     training    | weights |  forward and backward passes  | reduce | vote | update
     migration             |  pack, send, receive, unpack ........> | digests are compared
@@ -31,7 +31,8 @@ all tasks that the background thread has not begun, and blocks until ARRIVED.
 If another worker fails, `abandon` stops the tasks and leaves the state as it is. The old layout has only been read, so
 the next recovery starts from it again.
 
-Read next: `restore` makes the migration, `state.zero.remap` moves the bytes, and `sharded_state` verifies the result.
+Read next: `recovery.restore` makes the migration, `state.zero.remap` moves the bytes, and `sharded_state` verifies the
+result.
 """
 
 import os

@@ -83,7 +83,7 @@ def test_each_kind_is_compiled_once_and_computes_what_it_does_uncompiled(make, k
     assert [whole(compiled, n) for n in range(2)] == pytest.approx([whole(plain, n) for n in range(2)])
     for unit, sums in sums_of([plain]).items():
         assert (sums_of([compiled])[unit] - sums).double().norm() <= 1e-5 * sums.double().norm()
-    compiled.evaluate((0, 1), 0, 2, (Vectors if make is of_script else Rows)().batch((0, 1))[0])
+    compiled.stage.evaluate((0, 1), 0, 2, (Vectors if make is of_script else Rows)().batch((0, 1))[0])
     assert len(graphs) == kinds
 
 

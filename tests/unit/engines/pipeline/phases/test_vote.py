@@ -182,7 +182,7 @@ def stage_with_embeddings(changed_rows: dict[int, list[int]], held: tuple[int, .
 @pytest.mark.parametrize(("held", "expected_rows"), [((0, 1), [0, 4, 6]), ((0,), [0, 4])])
 def test_a_row_that_any_member_has_renormalised_is_renormalised_once_in_the_shard(held, expected_rows) -> None:
     changes = [{0: [1, 0, 0, 0, 1]}, {0: [0, 0, 0, 0, 1], 1: [0, 1]}]
-    words = [encode_renormalized_rows(stage_with_embeddings(changed)) for changed in changes]
+    words = [encode_renormalized_rows(each.layers, each.gradients) for each in map(stage_with_embeddings, changes)]
     vote = vote_of(*({"renormalized_rows": rows} for rows in words), num_row_words=len(words[0]))
     num_rows = 7 if 1 in held else 5
     master = torch.tensor([3.0, 4.0] * num_rows)
@@ -192,11 +192,11 @@ def test_a_row_that_any_member_has_renormalised_is_renormalised_once_in_the_shar
         optimizer=SimpleNamespace(state=lambda: SimpleNamespace(tensors={MASTER: master})),
     )
     stage = stage_with_embeddings({}, held)
-    shard = adjusted_shard(stage, holding, vote)
+    shard = adjusted_shard(stage.layers, stage.weights, holding, vote)
     norms = [1.0 if row in expected_rows else 5.0 for row in range(num_rows)]
     assert shard.view(-1, 2).norm(dim=1).tolist() == pytest.approx(norms)
     assert master.tolist() == [3.0, 4.0] * num_rows, "the step may still be given up"
-    assert adjusted_shard(stage, holding, vote_of(num_row_words=2)) is None
+    assert adjusted_shard(stage.layers, stage.weights, holding, vote_of(num_row_words=2)) is None
 
 
 def test_each_auxiliary_loss_is_its_own_mean_over_the_targets_of_all_members() -> None:
