@@ -15,7 +15,7 @@ from typing import NamedTuple
 PACKAGE = Path(__file__).parents[2] / "elaswave"
 LISTED = tomllib.loads(Path(__file__).with_name("warnings.toml").read_text())
 OPEN = "OPEN: "  # begins the entry of a warning whose result may still be wrong
-OPEN_MAX = 15  # may only fall
+OPEN_MAX = 5  # may only fall
 SINKS = {"warning", "warn", "_warn", "Warn", "tell"}  # `logging`, `warnings`, the control plane, and callbacks
 FAILS_JOB = "note_left_out"
 WORDS_OF_WRAPPER_MAX = 2

@@ -202,7 +202,7 @@ def in_training(
     def attempt() -> list[Any]:
         """Try the all-gather once; with `combine` and all ranks present, reduce the tensor slice by slice."""
         activity = f"calls {call.partition(' ')[0]}"
-        main_restart.before_meeting(loop, activity)
+        main_restart.before_collective(loop, activity)
         ranks.sharded.before_collective()
         if combine is None or len(workers.ids) != loop.status.kind.world_size:
             return ranks.gather_by_rank(activity, rank(), value)
@@ -260,7 +260,7 @@ def _meet_workers(loop: Loop, activity: str, value: Callable[[], Any]) -> list[A
     """All-gather a JSON value among the workers that have the training state; empty if the step is aborted."""
 
     def meet() -> list[Any]:
-        main_restart.before_meeting(loop, activity)
+        main_restart.before_collective(loop, activity)
         return loop.workers.gather(activity, value())
 
     with suppress(PeerLost), loop.replay.unrecorded():

@@ -30,6 +30,15 @@ UNREPEATABLE = "a worker has failed in step {step} of a sharded model, which the
 IS_NEEDED = "a collective needs the values of a worker that has failed outside of the steps of a sharded model"
 
 
+class RankReport(NamedTuple):
+    """What a worker tells the others between two steps; `safe_point` has the fields of a `LastSafePoint`."""
+
+    snapshot: Any
+    safe_point: list[int] | None
+    has_trained: bool
+    awaits_ranks: bool
+
+
 class LastSafePoint(NamedTuple):
     """A worker's last safe point: its serial, the steps before it, and the rank that the worker was."""
 
@@ -162,7 +171,7 @@ class ShardedRanks(RanksOfShards):
 
     # -- between two steps -------------------------------------------------------------------------------------
 
-    def report(self) -> list[Any] | None:
+    def report(self) -> RankReport | None:
         """Return this worker's input to `review` between two steps; None in any other kind of loop.
 
         It includes the variables only if the neighbours need a new copy: at a loop's start, or after members changed.
@@ -171,8 +180,12 @@ class ShardedRanks(RanksOfShards):
             return None
         self._commit_or_drop_received()
         is_due = self.are_complete and self._boundary != self._here
-        row = self._snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
-        return [row, self._point and [*self._point], self._member.has_committed_step, self.are_awaited]
+        return RankReport(
+            snapshot=self._snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None,
+            safe_point=None if self._point is None else [*self._point],
+            has_trained=self._member.has_committed_step,
+            awaits_ranks=self.are_awaited,
+        )
 
     def review(self, reports: Sequence[Any]) -> None:
         """Decide between two steps whether to wait for failed ranks; once all are back, restore each rank's variables.

@@ -358,7 +358,7 @@ class WaitingRanks(RankMap):
         member = loop.member
         ranks = f"rank {', '.join(map(str, self.missing))}"
         review = loop.workers.waiting.review(f"the script needs {ranks}", is_coming=self._are_coming)
-        own_reasons = [obstacle, self._why_unshrinkable_here(review.is_stopped, is_in_collective=is_in_collective)]
+        own_reasons = [obstacle, self._scale_down_blocker(review.is_stopped, is_in_collective=is_in_collective)]
         obstacle, why_needed = map(max, zip(*loop.workers.gather("waits for ranks", own_reasons), strict=True))
         remedy = choose_remedy(
             is_coming=not review.why_over, can_wait=not obstacle, can_restart=False, can_shrink=not why_needed
@@ -373,8 +373,8 @@ class WaitingRanks(RankMap):
         else:
             self._let_successor_join()
 
-    def _why_unshrinkable_here(self, is_stopped: bool, *, is_in_collective: bool) -> str:
-        """Return why the job must end at this place if a rank stays away; empty if it can go on.
+    def _scale_down_blocker(self, is_stopped: bool, *, is_in_collective: bool) -> str:
+        """Return what prevents training on with fewer ranks from here; empty if nothing does.
 
         Args:
             is_stopped: the job has been told to stop.

@@ -6,12 +6,11 @@ Read next:
 - `state.zero.imitation` makes the optimizers that the job steps in their place.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 import torch
-from torch import nn
 from torch.optim import Optimizer
 
 from elaswave.base.grouping import grouped
@@ -65,20 +64,11 @@ class ScriptOptimizers:
         self.state = ScriptState(self._engine, rule, [optimizer for optimizer, _ in given], all_names)
         return rule
 
-    def _script_parameters(self) -> Iterator[tuple[nn.Parameter, int]]:
-        """Yield the parameters of the script's modules that are weights of the job, each with its index."""
-        layers = self._engine.parts.layers.whole
-        for number, module in layers.script_modules.modules.items():
-            given = dict(module.named_parameters())
-            yield from (
-                (given[name], index) for name, index in layers.parameter_table.of_layer(number) if name in given
-            )
-
     def _names_in(self, optimizer: Optimizer) -> dict[Any, str]:
         """Return the name of the weight that each parameter of an optimizer is, if any; ConfigError for a stranger."""
         layers = self._engine.parts.layers.whole
         table = layers.parameter_table
-        index_of = {id(parameter): index for parameter, index in self._script_parameters()}
+        index_of = {id(parameter): index for parameter, index in self._engine.parts.held.script_parameters.indexed()}
         parameters = [
             (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]
         ]
@@ -133,7 +123,7 @@ class ScriptOptimizers:
         stored = layers.parameter_table.parameters
         numbers = {weight.name: rule.groups.number_of((weight.start, weight.stop)) for weight in stored}
         by_group = grouped(
-            (numbers[wholes[index].name], each) for each, index in dict(self._script_parameters()).items()
+            (numbers[wholes[index].name], each) for each, index in self._engine.parts.held.script_parameters.indexed()
         )
         check_function(rule.make, rule.groups.options, [by_group.get(n, ()) for n in range(len(rule.groups.options))])
         optimizer = tiny_optimizer(rule.make, rule.groups)

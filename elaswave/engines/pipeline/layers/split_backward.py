@@ -4,8 +4,9 @@ The gradients of inputs come at once, and those of linear weights when there is 
 backward pass, the second half follows at once: with the same products in the same order, so no schedule changes bits.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import nn
@@ -16,11 +17,15 @@ _Product = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor, torch.Tensor]
 """Data for the gradients of one use of a linear layer: weight, bias, inputs, and the gradient of its output."""
 
 
-class GradientSink(Protocol):
-    """Receives the gradients of weights, or parts of them; that of a product is `rows.t() @ columns`."""
+class GradientSink(ABC):
+    """Receives the gradients of weights, or parts of them."""
 
+    @abstractmethod
     def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None: ...
-    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None: ...
+
+    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        """Add a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
+        self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
 
 
 class DeferredProducts:

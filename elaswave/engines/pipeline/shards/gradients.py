@@ -17,6 +17,7 @@ from elaswave.base.device_copies import PendingRead
 from elaswave.base.ranges import Range, ranges_of
 from elaswave.config import Config, Numerics
 from elaswave.engines.pipeline.layers.modules import dense
+from elaswave.engines.pipeline.layers.split_backward import GradientSink
 from elaswave.engines.pipeline.losses.loss import TargetCount
 from elaswave.engines.pipeline.shards.buckets import BucketKey, Buckets, BucketSpan
 from elaswave.errors import NumericsError
@@ -197,7 +198,7 @@ class StageGradients:
         return {micro_batch: ranges_of(layers) for micro_batch, layers in self.summed_layers.items()}
 
 
-class SummingSink:
+class SummingSink(GradientSink):
     """Adds the gradients of a micro-batch to the sums, one by one, so that their grouping doesn't matter."""
 
     def __init__(self, gradients: StageGradients, targets: Mapping[torch.Tensor, SumTarget], micro_batch: int) -> None:
@@ -226,12 +227,11 @@ class SummingSink:
             loads[target.index] = load if before is None else before.to(load.device, non_blocking=True) + load
 
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
-        """Add a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
         if parameter in self._targets:
-            self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
+            super().add_product(parameter, rows, columns)
 
 
-class SquaringSink:
+class SquaringSink(GradientSink):
     """Collects the gradients of one micro-batch, and adds their squares to the sums in `close`."""
 
     def __init__(self, sums: SummingSink, scale: float) -> None:
@@ -243,10 +243,6 @@ class SquaringSink:
         before = self._gradients.get(parameter)
         wide = dense(gradient).float()
         self._gradients[parameter] = wide if before is None else before + wide
-
-    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
-        """Collect a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
-        self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
 
     def close(self) -> None:
         for parameter, gradient in self._gradients.items():

@@ -14,11 +14,11 @@ from torch import nn
 
 from elaswave.base.ranges import Ranges, within
 from elaswave.engines.pipeline.layers.modules import Tensors, dense
-from elaswave.engines.pipeline.layers.split_backward import DeferredProducts
+from elaswave.engines.pipeline.layers.split_backward import DeferredProducts, GradientSink
 from elaswave.state.zero.parameter_table import ParameterTable
 
 
-class CollectingSink:
+class CollectingSink(GradientSink):
     """Adds parts of gradients to those in a dict, in float32."""
 
     def __init__(self, gradients: dict[torch.Tensor, torch.Tensor]) -> None:
@@ -26,10 +26,6 @@ class CollectingSink:
 
     def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         self._gradients[parameter] = self.take(parameter) + gradient if parameter in self._gradients else gradient
-
-    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
-        """Add a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
-        self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
 
     def take(self, parameter: torch.Tensor) -> torch.Tensor:
         """Remove a parameter's gradient from the dict, and return it in float32; zeros if there is none."""

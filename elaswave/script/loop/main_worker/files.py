@@ -98,7 +98,7 @@ class Files:
             """Run the work on the main worker, and return its result and error text on all. Raises PeerLost."""
             if 0 in loop.ranks.missing:
                 loop.ranks.wait()
-            main_restart.before_meeting(loop, activity)
+            main_restart.before_collective(loop, activity)
             result = [None, ""]
             if loop.is_main:
                 answer = main_tasks.pass_point(f"job.on_main for {name}")

@@ -30,12 +30,12 @@ class MainRestart:
     """Restarts all workers from the last step when nothing else gives the job a main worker with its setup.
 
     Attributes:
-        owes_task: this worker leads, and has left a task of the main worker to the restart, which runs those lines
-            again.
+        has_unfinished_main_work: this worker leads, and has left a task of the main worker to the restart, which runs
+            those lines again.
     """
 
     def __init__(self) -> None:
-        self.owes_task = False
+        self.has_unfinished_main_work = False
         self._is_impossible = False  # no restart can work, as the state can't be saved; a survivor stands in
 
     def lacks_setup(self, view: View) -> bool:
@@ -70,7 +70,7 @@ class MainRestart:
         A worker that is told to stop doesn't restart for that, as it may still have to save the model.
         """
         member = loop.member
-        if self.owes_task:
+        if self.has_unfinished_main_work:
             return True
         if not self.has_skipped_setup or member.view is None or member.has_finished or member.client.is_leaving:
             return False
@@ -86,7 +86,7 @@ class MainRestart:
         loop.ranks.collect_for_restart()
         self.restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
 
-    def before_meeting(self, loop: CheckedLoop, activity: str) -> None:
+    def before_collective(self, loop: CheckedLoop, activity: str) -> None:
         """Restart all workers before a barrier or collective, if a failed main worker's `if is_main:` work is undone.
 
         The script may rely on that task from there on. `activity` describes the call. Raises PeerLost.
@@ -94,7 +94,7 @@ class MainRestart:
         if loop.engine.computes_alone or loop.status.is_in_step or (view := loop.member.view) is None:
             return
         may_lack_main = view.successor is not None or loop.ranks.lack_workers  # the same on all
-        if may_lack_main and any(loop.workers.gather(activity, self.owes_task)):
+        if may_lack_main and any(loop.workers.gather(activity, self.has_unfinished_main_work)):
             self._restart_sharded(loop)
 
     def after_training(self, loop: CheckedLoop) -> None:

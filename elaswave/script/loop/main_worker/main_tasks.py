@@ -196,8 +196,8 @@ class MainTasks:
                 return
         if self._position() is not None and (loop := self._loop()) is not None:
             if main_restart.can_repeat_task(loop) and successor.is_script_asking():
-                main_restart.owes_task = True
-            if main_restart.owes_task:
+                main_restart.has_unfinished_main_work = True
+            if main_restart.has_unfinished_main_work:
                 return
         if (view := self._view_without_main()) is not None:
             if (loop := self._loop()) is not None and loop.status.is_in_step:
