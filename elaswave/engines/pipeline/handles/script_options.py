@@ -93,7 +93,8 @@ class ScriptOptions:
             plan=None,  # the identity of the schedule and its rates then; None if the script has set other rates
             made_with=None,
             stepped_by=None,
-            last=(0, ()),  # the last step that has taken its options, and its rates
+            last_step=0,  # the last one that has taken its options
+            last_rates=(),
             has_left_plan=False,
         )
         vars(optimizer)["_opt_called"] = True  # or schedulers would warn that it is never stepped
@@ -198,8 +199,10 @@ class ScriptOptions:
             {name: group[name] for name in _changed(first, group) if name in first and name not in MACHINE_OPTIONS}
             for first, group in zip(self._first, options, strict=True)
         ]
-        self.record.last = step, _rates(options)
-        self.record.has_left_plan |= _rates(options) != _rates(self._rule.options(step))
+        self.record.last_step = step
+        if (rates := _rates(options)) != self.record.last_rates:  # a new object would cost each scan of the variables
+            self.record.last_rates = rates
+        self.record.has_left_plan |= rates != _rates(self._rule.options(step))
         return text_of(changes)
 
     def _check_undone(self) -> None:
@@ -256,7 +259,7 @@ class ScriptOptions:
     def at(self, step: int) -> Options:
         """Return the options of a step: those that it has taken, or else the best that is known of it."""
         record = self.record
-        last_step, last_rates = record.last
+        last_step, last_rates = record.last_step, record.last_rates
         if step in self._taken:
             return self._taken[step]
         if step == last_step > 0:  # another process has made it
