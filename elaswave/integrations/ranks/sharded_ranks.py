@@ -34,7 +34,7 @@ class RankReport(NamedTuple):
     """What a worker tells the others between two steps; `safe_point` has the fields of a `LastSafePoint`."""
 
     snapshot: Any
-    safe_point: list[int] | None
+    safe_point: list[Any] | None
     has_trained: bool
     awaits_ranks: bool
 

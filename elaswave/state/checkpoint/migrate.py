@@ -220,7 +220,7 @@ def shares_only_tied_attributes(names: Collection[str]) -> bool:
 # -- events, and states of optimizers and modules --------------------------------------------------------------
 
 
-def with_corrected_times(events: Iterable[Stored]) -> Iterator[Stored]:
+def with_corrected_times(events: Iterable[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
     """Yield the events of a process with correct times, also if an earlier release has let a fault shift them."""
     ahead_s = 0.0
     for event in events:
