@@ -83,6 +83,7 @@ NOT_RELIED_ON = {
     "engines/pipeline/data/files.py": "_data_files",
     "integrations/interface/process_group.py": "_functional_collectives _compile",
     "integrations/unedited/frameworks.py": "_tensor",
+    "integrations/ranks/stale_tensors.py": "_tensor",
     "engines/sharded/optimizers/quantized.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",
     "integrations/interface/loops/batchwise.py": "_skipped",
