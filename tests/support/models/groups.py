@@ -41,7 +41,7 @@ def weights_of(layers: Layers) -> Named:
 
 
 def prepared(layers: Layers, number: int, dtype: torch.dtype) -> nn.Module:
-    options = LayerOptions(dtype=dtype, sharder=layers.sharder(number))
+    options = LayerOptions(model=layers.model.architecture, dtype=dtype, sharder=layers.sharder(number))
     return prepare_layer(layers.build_for_computation(number, dtype), options)
 
 

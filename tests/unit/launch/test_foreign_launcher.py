@@ -126,5 +126,5 @@ def test_one_process_trains_a_config_and_saves_it_in_a_run_folder(started, varia
 
 
 def test_the_ancestors_begin_with_the_parent_and_a_missing_process_has_no_command():
-    assert next(processes.ancestors()) == os.getppid()
+    assert processes.ancestors()[0] == os.getppid()
     assert processes.command_of(-1) == [""]

@@ -9,6 +9,7 @@ from torch import nn
 
 from elaswave.base.degrees import NO_GROUPS, Degrees
 from elaswave.config import Model
+from elaswave.engines.pipeline.layers import split_backward
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.layers.split_backward import DeferredProducts, backward
 from elaswave.engines.pipeline.models.gpt import GPT
@@ -28,18 +29,20 @@ def test_a_further_transform_works_within_a_groups_collectives():
 
 
 @pytest.mark.parametrize("degrees", [NO_GROUPS, TWO], ids=str)
-def test_transformed_linear_modules_keep_their_split_backward(degrees):
+def test_transformed_linear_modules_keep_their_split_backward(degrees, monkeypatch):
     group = Group(RoundedGPT(SIZES), degrees)
     ((tokens, targets),) = token_batches(1, 257)
+    deferred = DeferredProducts()
+    monkeypatch.setattr(split_backward, "_active_deferred", deferred)  # the ranks are threads, and share it
 
-    def count_products(rank: int) -> tuple[int, int]:
+    def count_gradients(rank: int) -> int:
         model = nn.Sequential(*group.stacks[rank])
         weights = [module.weight for module in model.modules() if isinstance(module, nn.Linear)]
         loss = group.ranks[rank].loss_sum(model(tokens), targets)
-        gradients = backward([loss], None, weights, deferred := DeferredProducts())
-        return len(deferred), sum(gradient is not None for gradient in gradients)
+        return sum(gradient is not None for gradient in backward([loss], None, weights, deferred))
 
-    assert set(group.together(count_products)) == {(4 * SIZES.layers + 1, 0)}
+    assert set(group.together(count_gradients)) == {0}
+    assert len(deferred) == (4 * SIZES.layers + 1) * degrees.group_size
 
 
 def attention_in(model) -> list[list[str]]:
