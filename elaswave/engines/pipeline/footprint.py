@@ -70,6 +70,7 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
     )
 
     def footprint_for(degrees: Degrees) -> Footprint:
+        """Divide the whole model's memory by the degrees; inputs that each rank gathers stay whole."""
         if degrees.group_size == 1:
             return whole
         parts = []
@@ -159,7 +160,7 @@ def _micro_batch_flops(config: Config) -> float:
 
 
 def _optimizer_sizes(config: Config) -> tuple[int, int]:
-    """Return the configured optimizer's bytes of master weight and state per element, and the rows of its updates."""
+    """Return the optimizer's bytes of master weight and state per element, and the flat tensors in its update."""
     if config.optimizer.name == "adamw" and not config.optimizer.options:
         return ADAMW_STATE_BYTES, 1
     if config.optimizer.name == "muon":  # its momentum takes the place of AdamW's, and travels with the new weights
@@ -182,11 +183,11 @@ def _transformer_layers(config: Config) -> list[LayerMemory]:
     """Estimate by formula the memory that each layer of a built-in transformer needs for one micro-batch."""
     model = config.model
     tokens = config.training.micro_batch_size * model.sequence_length
-    row = model.width * config.training.precision.itemsize
-    hidden = tokens * row
+    token_bytes = model.width * config.training.precision.itemsize
+    hidden = tokens * token_bytes
     logits = tokens * model.vocabulary * config.training.precision.itemsize
-    embedding = LayerMemory(output=hidden, gradients=(model.vocabulary + model.sequence_length) * row)
+    embedding = LayerMemory(output=hidden, gradients=(model.vocabulary + model.sequence_length) * token_bytes)
     # A block's scratch memory is the size of its largest matrix, (4 * width, width).
-    block = LayerMemory(saved=BLOCK_ACTIVATIONS * hidden, output=hidden, scratch=4 * model.width * row)
-    head = LayerMemory(saved=2 * hidden, output=logits, scratch=model.vocabulary * row)
+    block = LayerMemory(saved=BLOCK_ACTIVATIONS * hidden, output=hidden, scratch=4 * model.width * token_bytes)
+    head = LayerMemory(saved=2 * hidden, output=logits, scratch=model.vocabulary * token_bytes)
     return [embedding, *[block] * model.layers, head]

@@ -48,7 +48,7 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
 
 
 def unused_experts(config: Config, table: ParameterTable) -> tuple[int, Counter[int]]:
-    """Return how many experts a token of transformers passes, and by layer the weights of those that it doesn't."""
+    """Return an MoE model's experts per token, and by layer the number of expert weights that a token skips."""
     text = read_config(config.model).get_text_config() if config.model.name == "transformers" else None
     chosen = getattr(text, "num_experts_per_tok", None) or 0
     unused = Counter[int]()

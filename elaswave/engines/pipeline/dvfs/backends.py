@@ -147,9 +147,11 @@ class Cpufreq(_HardwareBackend):
         return [{"policy": str(self._policy(device)), "holder": self._holder(device)} for device in self._ranges]
 
     def _holder(self, device: int) -> str:
+        """Return the name under which this process requests a core's limit; see `request_limit`."""
         return f"{self._owner_pid}/{device}"
 
     def _policy(self, device: int) -> Path:
+        """Return the sysfs folder of a core's cpufreq policy, which other cores may share."""
         return self._sysfs / f"cpu{device}" / "cpufreq"
 
     def _file(self, device: int, name: str) -> Path:
@@ -289,7 +291,6 @@ class Simulated:
     """Simulated devices: every request is applied, unless `Dvfs.simulated_caps` make one refuse or clip it."""
 
     def __init__(self, settings: Dvfs) -> None:
-        """Derive the clock range and the per-device caps of simulated devices, for DVFS without hardware control."""
         self.profile: ClockProfile = profile_of(settings, NOMINAL_MHZ)
         nominal = self.profile.nominal_mhz
         low = settings.min_mhz or round(RANGE_FLOOR * nominal)

@@ -102,7 +102,7 @@ def _core_of(location: WorkerLocation) -> int:
 
 
 def without_noise(chosen: Clocks, measured: Sequence[int], stragglers: set[int]) -> tuple[int, ...]:
-    """Return the members' measured clocks, with those that are about as expected or as requested set to just that.
+    """Return the members' measured clocks, each snapped to the expected or requested one if within `JITTER` of it.
 
     A straggler's low clock doesn't count either: the plan has its slowness already.
     """
@@ -123,7 +123,6 @@ class Governor:
     """
 
     def __init__(self, config: Config, recorder: Recorder) -> None:
-        """Set up the frequency scaling (DVFS) of this worker's device; no clock is set yet."""
         self.chosen: Clocks | None = None  # the last requested clocks of all members; None where clocks are left alone
         self.is_settled = False  # every device has the requested clock
         self._config = config
@@ -170,8 +169,8 @@ class Governor:
 
     def set_supported_clocks(self, by_member: Sequence[Sequence[int]]) -> None:
         """Store the `supported_mhz` of every member, from which clocks are chosen for the next plan."""
-        rows = [AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in by_member if row]
-        self._available = common_clocks(rows) if len(rows) == len(by_member) else None
+        known = [AvailableClocks(nominal_mhz=clocks[0], range_mhz=tuple(clocks[1:])) for clocks in by_member if clocks]
+        self._available = common_clocks(known) if len(known) == len(by_member) else None
         self._choose = None
 
     def choose_for_plan(
@@ -267,7 +266,7 @@ class Governor:
         return self.chosen.request.profile.slowdown(self._mhz)
 
     def throttled(self, mark_part: MarkPart, device: torch.device, note_idle: Callable[[], None]) -> MarkPart:
-        """Make the marked passes take as long as a simulated clock says; a real clock is read at their ends.
+        """Wrap `mark_part`, so that each pass sleeps as a simulated clock requires, or ends by reading a real clock.
 
         `note_idle` is called before each sleep. Otherwise that would count as time of the layer that a pass ends with,
         and the next plan would be cut for wrong costs.
@@ -312,6 +311,7 @@ class Governor:
         return future
 
     def _serve(self) -> None:
+        """Run the queued calls of the backend in this thread, until `close` queues None."""
         for call, future in iter(self._calls.get, None):
             try:
                 future.set_result(call())
@@ -342,6 +342,7 @@ class Governor:
         assert backend is not None
 
         def ask() -> tuple[Clocks, int]:
+            """Choose the clocks, and set this device's; return the choice and the MHz that the device reports."""
             chosen = choose()
             mhz = chosen.requested_mhz[member]
             may_exceed = self._measures_nominal and mhz >= chosen.request.nominal_mhz

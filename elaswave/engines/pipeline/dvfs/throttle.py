@@ -21,7 +21,6 @@ class Throttle:
     def __init__(
         self, profile: ClockProfile, highest_mhz: int, clock: Clock, sleep: Callable[[float], None] = time.sleep
     ) -> None:
-        """Prepare to simulate a lower device clock by sleeping; the machine's real speed stands for `highest_mhz`."""
         self._profile = profile
         self._highest_mhz = highest_mhz
         self._clock = clock

@@ -56,7 +56,7 @@ class Delivery:
     computed: torch.Event | None = None  # the tensors to be sent are complete
     finished: torch.Event | None = None
     digests: torch.Tensor | None = None  # the sender's, and that of what has arrived; on the host when it is finished
-    is_watched: bool = False
+    is_watched: bool = False  # the communicator's waits wake up when it has finished
 
 
 class DeviceMessages:
@@ -78,13 +78,12 @@ class DeviceMessages:
         shift: Callable[[Messages, Messages], None],
         interrupt: Callable[[Exception], NoReturn],
     ) -> None:
-        """Queue this rank's sends and receives of activations and gradients, in the order of `transfers`."""
         self._group = group
         self._stream = stream
         self._shift = shift
         self._interrupt = interrupt
         self._unposted = deque(
-            _message_of(transfer, group.rank)
+            _delivery_of(transfer, group.rank)
             for transfer in transfers
             if group.rank in (transfer.sender, transfer.receiver)
         )
@@ -133,7 +132,7 @@ class DeviceMessages:
                 self._accept(delivery)
 
     def _can_post(self, delivery: Delivery) -> bool:
-        """Return whether a message's header has been sent or received; begin to receive it if necessary.
+        """Return whether a transfer may be posted: its header has left or arrived. Start to receive a due header.
 
         A send waits until its header has left: what is posted must end even if this host blocks on its device.
         """
@@ -199,10 +198,11 @@ class DeviceMessages:
         communicator = self._group.communicator
 
         def is_done() -> bool:
+            """Advance the transfers and test `done`; if it is false, arrange to wake when the next one ends."""
             self.progress()
             if done():
                 return True
-            self._watch_oldest()
+            self._wake_on_oldest()
             return False
 
         # A worker that reports a wait isn't taken for hung, so it reports none while its own device is busy.
@@ -213,7 +213,7 @@ class DeviceMessages:
         except DeadlineExceeded as error:  # the built-in transport may still work
             self._interrupt(error)
 
-    def _watch_oldest(self) -> None:
+    def _wake_on_oldest(self) -> None:
         """Have the communicator's waits wake up when the oldest posted transfer has finished on the device."""
         if self._posted and not (oldest := self._posted[0]).is_watched:
             assert oldest.finished is not None
@@ -225,7 +225,7 @@ class DeviceMessages:
         return [self._group.members[(self._posted or self._unposted)[0].peer]]
 
 
-def _message_of(transfer: Transfer, member: int) -> Delivery:
+def _delivery_of(transfer: Transfer, member: int) -> Delivery:
     """Describe a transfer of an activation or its gradient as the send or receive of rank `member`."""
     is_outgoing = transfer.sender == member
     return Delivery(

@@ -1,4 +1,4 @@
-"""Lets the copies that compute follow the script's modules, and these show what the layers note in `forward`.
+"""Keeps the script's modules and the copies that a worker computes with in step, in both directions.
 
 Before a step's passes, whatever has changed since the last ones is the script's doing. A copy shares nested objects,
 and takes other numbers and buffers as they are; for anything else, the layer is copied again.
@@ -9,6 +9,9 @@ Whatever changes during the passes is the layers' own state. If an output depend
 
 The vote of each step compares a digest of all this. If workers differ, they tell each other the details, and try
 whether an output depends on a value that not all of them have.
+
+A `Path` names a value: the layer (or ":model", ":loss", ":modes"), then the attributes and keys that lead to it. A
+`Slot` is the attribute or dict entry that holds it. A note is *partial* if several copies have each written a part.
 """
 
 from collections import deque
@@ -58,7 +61,7 @@ class ScriptFollower:
         self._loss = loss
         self._source = source
         self._seen = self.look()  # what the copies are equal to
-        self._copies: dict[int, Contents] = {}  # by layer, what it doesn't share
+        self._copies: dict[int, Contents] = {}  # by layer, its copy's state that isn't shared with the script
         self._changed: dict[Path, str] = {}  # each slot that the script has ever changed, with a digest of its value
         self._unread = set[Path]()  # those that differ between workers, and that no output depends on
         self._notes = set[Path]()
@@ -72,7 +75,7 @@ class ScriptFollower:
         self._at_start = self._at_end = self._seen  # of that step's passes
 
     def look(self) -> Contents:
-        """Return the present contents of the script's objects, and of the variables that their code names."""
+        """Take a record of the script's objects and of the variables that their code names, to find later changes."""
         contents = Contents(self._layers.given())
         contents.add(variables_of([*contents.things.values()]), lambda variable: variable)
         return contents
@@ -80,7 +83,7 @@ class ScriptFollower:
     # -- the copies --------------------------------------------------------------------------------------------
 
     def take_up(self, number: int, layer: nn.Module) -> Callable[[Any], Any]:
-        """Follow the script in a new copy of a layer, and return the function that calls it."""
+        """Start to track a new copy of a layer, and return the function that calls it."""
         self.note_copy(number, layer)
         originals = self._seen.modules
         pairs = [(originals[key][0], x) for key, (x, _) in self._copies[number].modules.items() if key in originals]
@@ -88,6 +91,7 @@ class ScriptFollower:
         return partial(_call_in_place_of, pairs, layer) if has_own_forward else layer
 
     def note_copy(self, number: int, layer: nn.Module) -> None:
+        """Record the present state of a layer's copy, so that what its passes write can be found later."""
         root = layer.shell if isinstance(layer, ShellLayer) else layer
         if number in self._layers.script_modules.modules:
             self._copies[number] = Contents({"": root}, skipped=self._seen.things)
@@ -95,6 +99,7 @@ class ScriptFollower:
             self._copies[number] = Contents({})
 
     def _note_copy_again(self, number: int) -> None:
+        """Renew the record of a layer's copy, so that its present state no longer counts as a change."""
         self._copies[number] = Contents({"": self._copies[number].module_at["",]}, skipped=self._seen.things)
 
     def forget(self, numbers: Iterable[int]) -> None:
@@ -109,10 +114,11 @@ class ScriptFollower:
         return None, path
 
     def _copies_of(self, module: nn.Module) -> dict[int, nn.Module]:
+        """Return the held copies of one of the script's modules, by the number of their layer."""
         return {number: x.modules[id(module)][0] for number, x in self._copies.items() if id(module) in x.modules}
 
     def _slots_in_copies(self, path: Path) -> dict[int, Slot]:
-        """Return, by layer, the slots that stand for one of the script's."""
+        """Return, by layer, where the held copies keep the value that the script has at `path`."""
         owner, rest = self._owner_of(path)
         places = {n: (x, x.modules[id(owner)][1]) for n, x in self._copies.items() if id(owner) in x.modules}
         return {number: slot for number, (x, start) in places.items() if (slot := x.slot((*start, *rest)))}
@@ -121,24 +127,27 @@ class ScriptFollower:
 
     @contextmanager
     def building(self) -> Generator[None]:
-        """Let layers be built in this context, as the script has them by now."""
+        """Apply the script's latest changes, and return the context in which layers are built from its modules."""
         with self.revealed():
             self._follow()
             yield
 
     @contextmanager
     def computing(self, step: int, *, is_alone: bool) -> Generator[None]:
-        """Let passes of a step run in this context. A repeated step is computed as the script had it the first time."""
+        """Apply the script's changes before a step's passes, and collect what the layers have written after them.
+
+        A repeated step sees the script's objects as it did the first time: later changes are undone meanwhile.
+        """
         if self._is_computing:
             yield
             return
         with self.revealed():
             is_repeated = step == self._step
-            later = self._at_end.changes().keys() - self._notes if is_repeated else set()
-            present = self.look() if later else self._seen
+            later_changes = self._at_end.changes().keys() - self._notes if is_repeated else set()
+            present = self.look() if later_changes else self._seen
             if is_repeated:
-                self._at_start.restore(later | (self._notes - self._partial))
-            elif step.bit_count() == 1 and self._unread:  # outputs may depend on them by now
+                self._at_start.restore(later_changes | (self._notes - self._partial))
+            elif step.bit_count() == 1 and self._unread:  # in steps 1, 2, 4, ..., test these values again
                 self._changed |= {path: self._describe(path) for path in self._unread}
                 self._unread, self._digest = set(), None
             self._follow()
@@ -150,17 +159,17 @@ class ScriptFollower:
                 has_ended = True
             finally:
                 self._is_computing = False
-                self._take_up_written(is_alone=is_alone, tries=has_ended)
+                self._collect_writes(is_alone=is_alone, tries=has_ended)
                 self._at_end = self._seen
-                if later:
-                    present.restore(later)
+                if later_changes:
+                    present.restore(later_changes)
 
     def _follow(self) -> None:
-        """Give the copies what the script has changed since the last look."""
+        """Apply to the copies what the script has changed since the last `look`, rebuilding layers if necessary."""
         changes = self._seen.changes()
         if not changes:
             return
-        again, other_parts, written = set[int](), set[int](), set[int]()
+        to_copy_again, restructured, written = set[int](), set[int](), set[int]()
         script_layers = self._layers.script_modules.modules
         # The script may have emptied a cache that its own module has never filled.
         for path, before in (dict.fromkeys(self._caches, MISSING) | changes).items():
@@ -170,26 +179,26 @@ class ScriptFollower:
                 self._notes.add(path)
                 self._partial.add(path)
             elif path == MODES:
-                again |= set(range(self._layers.num_layers)) - script_layers.keys()
+                to_copy_again |= set(range(self._layers.num_layers)) - script_layers.keys()
             elif path[0] == ":loss":
                 self._loss.set_device(self._held.device)
             elif path in changes and self._changes_parts(path, before):
-                other_parts |= {*self._layers_with(path), *self._layers.list_again()}
+                restructured |= {*self._layers_with(path), *self._layers.list_again()}
             elif ":" not in path[0]:
-                again |= self._pass_on(path, before)
+                to_copy_again |= self._apply_to_copies(path, before)
                 written |= self._copies_of(self._owner_of(path)[0]).keys()
         has_other_modes = any(path[-1] == "training" for path in changes)
-        for number in script_layers if has_other_modes else other_parts:
-            self._layers.check_again(number, has_other_parts=number in other_parts)
-        if other_parts:
+        for number in script_layers if has_other_modes else restructured:
+            self._layers.check_again(number, has_other_parts=number in restructured)
+        if restructured:
             self._layers.check_parts_again(self._source.first_batch()[0])
         self._seen = self.look()
-        self._changed |= dict.fromkeys(changes, "")
+        self._changed |= dict.fromkeys(changes, "")  # first, as `_describe` leaves out all tracked paths
         self._changed |= {path: self._describe(path) for path in changes}
         self._digest = None
-        self._held.copy_again(other_parts, has_other_parts=True)
-        self._held.copy_again(again - other_parts)
-        written -= again | other_parts
+        self._held.copy_again(restructured, has_other_parts=True)
+        self._held.copy_again(to_copy_again - restructured)
+        written -= to_copy_again | restructured
         self._calls.seeded.observe_again()
         self._held.note_changes(written)
         for number in written:
@@ -210,7 +219,7 @@ class ScriptFollower:
         inside = [n for n, modules in originals.items() if any(owner is x for top in modules for x in top.modules())]
         return inside or ([] if ":" in path[0] else [*originals])
 
-    def _pass_on(self, path: Path, before: Any) -> set[int]:
+    def _apply_to_copies(self, path: Path, before: Any) -> set[int]:
         """Give a changed value to the copies of its module, and return the layers that must be copied again instead."""
         owner, (name, *rest) = self._owner_of(path)
         copies = self._copies_of(owner)
@@ -223,19 +232,22 @@ class ScriptFollower:
         if name not in HOOKS and (name == "_compiled_call_impl" or not is_shared(value)):
             return {*self._copies}  # other layers may have copies of the same object
         is_own = path in self._notes or path in self._caches
-        again = set()
+        to_copy_again = set()
         for number, copied in copies.items():
             slot = Slot(vars(copied), name)
             if not rest and (is_own or slot.read() is before):
                 slot.write(value)
             elif slot.read() is not value:  # the job has put something else there
-                again.add(number)
-        return again
+                to_copy_again.add(number)
+        return to_copy_again
 
     # -- the layers' own state ---------------------------------------------------------------------------------
 
-    def _take_up_written(self, *, is_alone: bool, tries: bool) -> None:
-        """Find what the passes have written, and give the script the notes that this worker has whole."""
+    def _collect_writes(self, *, is_alone: bool, tries: bool) -> None:
+        """Find what the passes have written into the layers, and copy complete notes to the script's modules.
+
+        With `tries`, trial passes first tell whether each newly written value is a note or a cache.
+        """
         outside = self._seen.changes()
         writers: dict[Path, list[int]] = {path: [] for path in outside}
         for number, contents in [*self._copies.items()]:
@@ -261,13 +273,17 @@ class ScriptFollower:
             self._seen = self.look()
 
     def _path_in_script(self, contents: Contents, path: Path) -> Path | None:
+        """Translate a path in a layer's copy into that in the script's objects; None if it has no original."""
         for origin, (_, start) in reversed(contents.modules.items()):
             if path[: len(start)] == start and origin in self._seen.modules:
                 return (*self._seen.modules[origin][1], *path[len(start) :])
         return None
 
     def _classify(self, writers: Mapping[Path, Collection[int]]) -> None:
-        """Tell notes from caches among newly written slots; raise ConfigError for other state."""
+        """Sort newly written values into caches, which an output depends on, and notes, which none does.
+
+        `writers` has the layers that wrote each. Raises ConfigError if a layer reads what another one has written.
+        """
         read = set[Path]()
         slots = {(path, False): [*self._slots_in_copies(path).values()] for path in writers}
         slots |= {(path, True): [*filter(None, [self._seen.slot(path)])] for path in writers}
@@ -275,7 +291,7 @@ class ScriptFollower:
             readers = self._trials.readers(segment, slots)
             for number, (path, reads_script) in readers:
                 values = {id(slot.read()) for side in (False, True) for slot in slots[path, side]}
-                is_one_object = not writers[path] and len(values) == 1
+                is_one_object = not writers[path] and len(values) == 1  # the script and all copies share it
                 if not is_one_object and (bool(writers[path]) if reads_script else number not in writers[path]):
                     raise ConfigError("model", self._name_of_reader(number), passed_aside(path))
                 read.add(path)
@@ -290,7 +306,7 @@ class ScriptFollower:
 
     @contextmanager
     def revealed(self) -> Generator[None]:
-        """Let the script's modules have this worker's values in this context; outside, partial notes are unknown."""
+        """Put this worker's real values back into the script's modules in this context; see `_hide`."""
         if self._is_revealed:
             yield
             return
@@ -306,7 +322,7 @@ class ScriptFollower:
                 self._hide(path)
 
     def _hide(self, path: Path) -> None:
-        """Make a note unknown to the script, if it lies in a layer; the lists of hooks are each worker's own."""
+        """Replace a partial note in the script's module by an `Unknown`, so that reading it raises; hooks stay."""
         owner, rest = self._owner_of(path)
         slot = self._seen.slot(path)
         if slot is None or ":" in path[0] or rest[0] in OF_EVERY_MODULE - {"_buffers"}:
@@ -320,11 +336,13 @@ class ScriptFollower:
     # -- all workers -------------------------------------------------------------------------------------------
 
     def _describe(self, path: Path) -> str:
+        """Return a digest of the script's value at a path, without those parts that are tracked separately."""
         slot = self._seen.slot(path) if path[1:] else Slot(self._layers.given(), path[0])
         apart = self._changed.keys() | self._notes | self._caches
         return digest_of_text(_text_of(slot.read() if slot else MISSING, path, apart, DEPTH_MAX + 1))
 
     def _compared(self) -> list[Path]:
+        """Return the paths that the script has changed and whose values must be equal on all workers."""
         return sorted(self._changed.keys() - self._unread - self._notes - self._caches)
 
     def digest(self) -> int:
@@ -340,20 +358,23 @@ class ScriptFollower:
         return num_workers == 1 or (total == num_workers * self.digest() and self._tried == self._notes)
 
     def agree(self, gather: Gather) -> None:
-        """Share what workers know; raise ConfigError if an output depends on a value that differs. Collective."""
+        """Merge all workers' records of changed values, notes and caches, and compare the values. Collective.
+
+        Raises ConfigError on all workers if an output depends on a value that differs between them.
+        """
         with self.revealed():
             changed_here = set(self._changed)
-            rows = gather([sorted(x) for x in (self._changed, self._notes, self._caches, self._unread)])
+            by_worker = gather([sorted(x) for x in (self._changed, self._notes, self._caches, self._unread)])
             changed, notes, self._caches, self._unread = (
-                {tuple(x) for row in part for x in row} for part in zip(*rows, strict=True)
+                {tuple(x) for paths in part for x in paths} for part in zip(*by_worker, strict=True)
             )
             self._notes = notes - self._caches
             self._partial |= self._notes
             # The script may have changed more since the passes, which counts for the next step.
             self._changed = dict.fromkeys(changed, "")
-            later = self._at_end.changes().keys() - self._notes if not self._is_computing else set()
+            later_changes = self._at_end.changes().keys() - self._notes if not self._is_computing else set()
             present = self.look()
-            self._at_end.restore(later)
+            self._at_end.restore(later_changes)
             try:
                 self._changed |= {path: self._describe(path) for path in self._compared()}
                 compared = self._compared()
@@ -361,7 +382,7 @@ class ScriptFollower:
                 differing = {path for path, digests in zip(compared, values, strict=True) if len(set(digests)) > 1}
                 problem = self._first_problem(differing, changed_here)
             finally:
-                present.restore(later)
+                present.restore(later_changes)
             self._digest = None
             for subject, why in filter(None, gather(problem)):
                 raise ConfigError("model", subject, why)
@@ -420,7 +441,7 @@ def _call_in_place_of(pairs: list[tuple[nn.Module, nn.Module]], layer: nn.Module
 
 
 def _text_of(value: Any, path: Path, apart: Collection[Path], depth: int) -> str:
-    """Describe the value at a path, so that workers can compare it; without the parts that are compared `apart`."""
+    """Describe the value at a path for comparison between workers, leaving out the paths in `apart`."""
     if isinstance(value, SIMPLE):
         return repr(value)
     if type(value) is torch.Tensor and value.layout is torch.strided:

@@ -11,7 +11,7 @@ MODEL_PARALLEL = "model parallel"  # the process group of the workers that compu
 
 
 def shift_in_group(member: Member, meters: Meters, sends: Messages, receives: Messages) -> None:
-    """Send and receive within this worker's group; on a device, results are valid only after a `confirm`."""
+    """Send and receive within the model-parallel group; on a device, results are valid only after a `confirm`."""
     group = member.communicator.group(MODEL_PARALLEL)
     began = meters.timer.now()
     if (device := sends[0][1].device) == CPU:

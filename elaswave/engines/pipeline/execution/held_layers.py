@@ -63,8 +63,9 @@ class HeldLayers:
     Attributes:
         calls: what computes a layer; mostly its module.
         parameters: those that are computed with.
+        watches: detect the buffers and weights that a layer changes in its forward pass.
         host_copies: copies activations and weights to the host; None if they are there.
-        follower: passes on what a script changes in its layers and its loss; None in the job of a config.
+        follower: applies a script's changes of its layers and its loss to these copies; None without a script.
         untried_layers: those whose parts the script has changed since their last trial.
         untried_buffers: layers whose float32 buffers may need a cast.
         last_segments: with a follower, those computed in this layout, each with its last micro-batch.
@@ -133,7 +134,7 @@ class HeldLayers:
         self.numbers = tuple(numbers)
 
     def copy_again(self, numbers: Collection[int], *, has_other_parts: bool = False) -> None:
-        """Build those of some layers anew that this worker holds; their weights and gradient sums stay."""
+        """Rebuild those of the layers `numbers` that this worker holds; their weights and gradient sums stay."""
         held = [number for number in self.modules if number in numbers]
         if not held:
             return
@@ -148,7 +149,7 @@ class HeldLayers:
             self.bind()
 
     def note_changes(self, numbers: Collection[int]) -> None:
-        """Take note that the script has changed the attributes or buffers of some held layers."""
+        """Accept the script's changes of some layers' attributes or buffers, so that no pass is blamed for them."""
         for number in numbers:
             self.generator_keys[number] = self.layers.keys_of_generators(number, self.modules[number])
             self.watches[number].renew()
@@ -172,9 +173,12 @@ class HeldLayers:
                 if number not in self.modules:
                     self._add_layer(number)
         if self.weights.on_device is not None:
-            self.weights.on_device.hold({n: self._rounded(x) for n, x in self.parameters.items()}, self.weights)
+            self.weights.on_device.hold(
+                {n: self._in_compute_dtype(x) for n, x in self.parameters.items()}, self.weights
+            )
 
     def _add_layer(self, number: int) -> None:
+        """Build a layer, prepare it for training, move it to the device, and start to watch it for changes."""
         layers = self.layers
         module = layers.build_for_computation(number, self.weights.dtype)
         self.generator_keys[number] = layers.keys_of_generators(number, module)
@@ -182,7 +186,7 @@ class HeldLayers:
         name = layers.names[number]
         prepare_layer(module, replace(self._options, name=name, sharder=layers.sharder(number), note_rows=note_rows))
         self.parameters[number] = layers.parameters_in(number, module)
-        self._host_parameters[number] = self._rounded(self.parameters[number])
+        self._host_parameters[number] = self._in_compute_dtype(self.parameters[number])
         if self.device != CPU:
             move_to_device(module, self.device)
             self.parameters[number] = layers.parameters_in(number, module)
@@ -210,8 +214,8 @@ class HeldLayers:
 
     # -- weights and their sums --------------------------------------------------------------------------------
 
-    def _rounded(self, parameters: IndexedParameters) -> IndexedParameters:
-        """Return the parameters that take the rounded weights: stand-ins for those that compute in float32."""
+    def _in_compute_dtype(self, parameters: IndexedParameters) -> IndexedParameters:
+        """Return the parameters to bind to `weights`: a copy in its dtype stands in for each that stays float32."""
         exact = self.float32_parameters
         return [(nn.Parameter(x.data.to(self.weights.dtype, copy=True)) if n in exact else x, n) for x, n in parameters]
 
@@ -241,11 +245,12 @@ class HeldLayers:
         self.weights.has_new_memory = False
         if not self.layers.script_modules.modules:
             return
-        if self._shown_to_script is not self.numbers:
+        if self._shown_to_script is not self.numbers:  # `hold` makes a new tuple whenever it changes anything
             self.script_parameters.follow(self._host_parameters)
             self._shown_to_script = self.numbers
 
     def _unbind(self) -> None:
+        """Make the next `bind` point all parameters to the weights again."""
         self.weights.has_new_memory = True
         self._shown_to_script = None
 

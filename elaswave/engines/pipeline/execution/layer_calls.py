@@ -54,7 +54,7 @@ class LayerCalls:
         return boundary.cross(cast(copy_to_device(given, held.device), held.weights.dtype), "", may_be_cut=False), ()
 
     def call(self, number: int, samples: StepAndSamples, x: Between, seeded: SeededLayers | None = None) -> Between:
-        """Call a layer; the step and the `samples` seed its random draws."""
+        """Call a layer with its random draws seeded by step and `samples`; return its output in sendable form."""
         layers = self._held.layers
         seeded = seeded or self.seeded
         output = seeded.call(number, samples, self.streams.call_layer, self._held.calls[number], x.value())

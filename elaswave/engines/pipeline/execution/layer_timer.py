@@ -26,7 +26,6 @@ class LayerTimer:
     """Sums the times of forward and backward passes over committed steps, until they are reported to the planner."""
 
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
-        """Set up the timing of each layer's forward and backward passes, by which the planner balances the stages."""
         self.now = self._monotonic = clock.monotonic
         self._wall = clock.wall
         self._new_passes: list[tuple[PassKey, float, float]] = []  # of the open step, with seconds and work
@@ -50,10 +49,7 @@ class LayerTimer:
         self._is_on = is_whole_step
 
     def should_time_layers(self, start: int) -> bool:
-        """Return whether to time each layer of this pass.
-
-        That is done in one micro-batch per step, so that the others need no hooks.
-        """
+        """Return whether to time each layer from `start` on: in one micro-batch per step, as that needs hooks."""
         return self._is_on and start not in self._timed_segments
 
     def note_layer(self, layer: int, output: torch.Tensor | None) -> None:
@@ -172,7 +168,6 @@ class DeviceLayerTimer(LayerTimer):
     """A `LayerTimer` that uses events on a device. Times are indices of events until the step is committed."""
 
     def __init__(self, num_layers: int, device: torch.device, clock: Clock = SYSTEM) -> None:
-        """Set up the timing of each layer's forward and backward passes with events on `device`."""
         super().__init__(num_layers, clock)
         self._device = device
         self.now = self._record_event  # in place of the host's clock, as the host runs ahead of the device
@@ -195,6 +190,7 @@ class DeviceLayerTimer(LayerTimer):
         self._skipped.clear()
 
     def skip_since(self, began: float) -> None:
+        """Leave the time between the event `began` and now out of all measurements."""
         self._skipped.update(range(int(began) + 1, int(self.now()) + 1))
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:

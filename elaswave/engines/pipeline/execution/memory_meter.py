@@ -30,26 +30,26 @@ class MemoryMeter:
         self._most = 0  # in this step's passes
 
     def begin(self, *, is_on: bool) -> None:
-        """Say whether the next step is measured."""
+        """Start a step, and say whether its memory is measured; on a CPU it never is."""
         self.is_on = is_on and self._device != CPU
         self._before_passes = None
         self._most = 0
 
     def skip(self) -> int:
-        """Leave out what has happened since the last reading, and return the most bytes that were in use."""
+        """Take a reading that no layer is charged for, and return the peak bytes in use since the last one."""
         before, peak_before = self._now, self._peak
         self._now, self._peak = allocated_memory(self._device)
         return max(before, self._now) if self._peak == peak_before else self._peak
 
     def note_pause(self) -> None:
-        """Take a reading between two passes."""
+        """Take a reading between two passes; the first one is the baseline for the step's passes."""
         most = self.skip()
         if self._before_passes is None:
             self._before_passes = most = self._now
         self._most = max(self._most, most)
 
     def note_forward(self, layer: int, output: torch.Tensor | None = None) -> None:
-        """Record what a layer's forward pass has saved; the gradient of its `output` ends the next layer's backward."""
+        """Record the bytes that a layer's forward has saved; a hook on `output` measures the next layer's backward."""
         change = self._note_scratch(layer)
         if layer in self._warm:
             self.note(layer, LayerPeaks(saved=change))
@@ -57,7 +57,7 @@ class MemoryMeter:
             output.register_hook(partial(self.note_backward, layer + 1))
 
     def note_backward(self, layer: int, _: object = None) -> None:
-        """Record what a layer's backward pass has left for the gradients of its weights."""
+        """Record the bytes that a layer keeps after its backward pass, for its postponed weight gradients."""
         change = self._note_scratch(layer)
         if layer in self._warm:
             self.note(layer, LayerPeaks(kept=self.layers[layer].saved + change))

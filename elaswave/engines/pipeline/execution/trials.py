@@ -1,4 +1,9 @@
-"""Tries held layers out on copies of their input, before a pass and after it; `layers.trial_pass` has the checks."""
+"""Dry runs of the held layers on copies of their input, which find layers that can't be pipelined or recomputed.
+
+`layers.trial_pass` has the checks. A `Between` is the value that one layer passes to the next, and an `Opaque` is one
+that is never sent, such as the loss. A `Slot` is an attribute or dict entry that holds a value. A layer's `ChangeWatch`
+in `held.watches` finds the buffers that a pass changes. `held.follower` exists only if a script made the layers.
+"""
 
 from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -39,7 +44,7 @@ class Trials:
         self._tried_segments = set[tuple[int, int]]()
 
     def before_pass(self, segment: Segment) -> None:
-        """Run the trials that are due for a segment, and begin to watch its layers."""
+        """Run the trials that are due for a segment, and begin to watch for buffers that its layers change."""
         held = self._held
         (step, _), start, stop, *_ = segment
         if held.follower is not None:
@@ -52,21 +57,21 @@ class Trials:
             held.watches[number].begin()
 
     def after_pass(self, segment: Segment) -> None:
-        """Raise ConfigError if an output depends on buffers that the pass has written; else let the layers do that."""
+        """Find the buffers that the pass has changed; raise ConfigError if an output depends on one of them."""
         watches = self._held.watches
         written = {n: changed for n in range(segment.start, segment.stop) if (changed := watches[n].end())}
         if not written:
             return
         slots = {(n, x.path): [Slot(x.owner_buffers, x.key)] for n, changed in written.items() for x in changed}
         for number, changed in written.items():
-            watches[number].renew(ignored=changed)
+            watches[number].renew(ignored=changed)  # from now on, the layer may change them
             self._writing_layers.add(self._layers.names[number])
         for _, (number, path) in self.readers(segment, slots):
             why = f"changes its buffer {path} in forward; {KEEP_NOTHING}"
             raise ConfigError("model", f"layer {self._layers.names[number]}", why)
 
     def try_buffers(self, segment: Segment) -> None:
-        """Choose the dtypes of the buffers of a segment's new layers."""
+        """Dry-run a segment's new layers, and cast their float32 buffers to the compute dtype where they need it."""
         held = self._held
         untried = held.untried_buffers.intersection(range(segment.start, segment.stop))
         if not untried:
@@ -93,11 +98,11 @@ class Trials:
         held.untried_buffers -= untried
 
     def try_pass(self, segment: Segment) -> None:
-        """Run a `TrialPass` through the layers of a segment."""
-        with self._trial(segment) as layers:
+        """Dry-run a segment; raise ConfigError if a layer keeps state or passes a value outside of its output."""
+        with self._trial_layers(segment) as layers:
             trial = TrialPass(
                 layers,
-                self._outside(),
+                self._script_objects(),
                 may_be_cut=self._calls.may_be_cut,
                 ends_in_loss=segment.stop == self._layers.num_layers,
                 is_shared=self._group.tensor > 1,
@@ -107,10 +112,10 @@ class Trials:
         self._held.untried_layers.difference_update(range(segment.start, segment.stop))
 
     def readers(self, segment: Segment, slots: Mapping[Any, Sequence[Slot]]) -> list[tuple[int, Any]]:
-        """Return the layers of a segment whose outputs depend on some of these slots, each with the slots' key."""
+        """Return (layer, key) for each layer of a segment whose output depends on the values in `slots[key]`."""
         found = []
-        outside = self._outside()
-        with self._trial(segment) as layers:
+        outside = self._script_objects()
+        with self._trial_layers(segment) as layers:
             for offset, (x, contents) in enumerate(with_inputs(layers, segment.enter()[0], outside)):
                 reads = partial(depends_on, layers[offset], x, contents=[contents, outside])
                 if reads([*chain.from_iterable(slots.values())]):
@@ -118,24 +123,26 @@ class Trials:
         return found
 
     def uncounted(self, numbers: Iterable[int]) -> AbstractContextManager[None]:
-        """Return the context of calls that only repeat others, and that those layers which keep notes don't count."""
+        """Return a context for recomputing layers, which undoes what they write into themselves, such as counters."""
         writing = [number for number in numbers if self._layers.names[number] in self._writing_layers]
         return self._undoing(writing) if writing else nullcontext()
 
     def _undoing(self, numbers: Collection[int]) -> AbstractContextManager[None]:
-        """Return a context at whose end all is undone that some held layers have written in it."""
+        """Return a context that restores these layers' attributes and buffers at its end."""
         return restoring_contents(Contents({str(n): self._held.modules[n] for n in numbers}, is_exact=True))
 
-    def _outside(self) -> Contents:
+    def _script_objects(self) -> Contents:
+        """Return a record of the script's objects, which layers may write into; empty without a script."""
         return Contents({}) if self._held.follower is None else self._held.follower.look()
 
     @contextmanager
-    def _trial(self, segment: Segment) -> Generator[list[TrialLayer]]:
-        """Give the layers of a segment for trials, in which each call gets the same random numbers."""
+    def _trial_layers(self, segment: Segment) -> Generator[list[TrialLayer]]:
+        """Yield a segment's layers wrapped for dry runs: repeatable, unrecorded, and without any communication."""
         samples, start, stop, _, targets = segment
         held, calls = self._held, self._calls
 
         def call(number: int, x: Between) -> Between:
+            """Call a layer, always with the same random numbers; the model's last one returns the loss."""
             with restoring(calls.seeded.generators):  # the step's own pass refuses a loss that draws
                 output = calls.call(number, samples, x, calls.new_seeded())
                 is_last = number == self._layers.num_layers - 1
@@ -150,4 +157,4 @@ class Trials:
                 for n in range(start, stop)
             ]
         for number in range(start, stop):
-            held.watches[number].renew()
+            held.watches[number].renew()  # so that the real pass isn't blamed for buffers that a trial has touched

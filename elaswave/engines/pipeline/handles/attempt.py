@@ -32,6 +32,7 @@ class Attempt:
         self.micro_batches = engine.open_step.micro_batches
 
     def __enter__(self) -> Self:
+        """Begin the attempt, unless the last recovery has left an error to raise."""
         if self._engine.refusal is not None:
             raise self._engine.refusal
         begin_attempt(self._engine.member)

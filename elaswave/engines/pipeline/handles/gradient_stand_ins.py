@@ -38,6 +38,7 @@ class StandIn(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Ignore zeroing, answer a view with another stand-in, and refuse every other operation."""
         if func.overloadpacket in ZEROING:
             return args[0] if func._schema.returns else None
         if not func.is_view:
@@ -61,7 +62,7 @@ class GradientStandIns:
         self.given_optimizers: Sequence[torch.optim.Optimizer] = ()  # to `job.shard`
 
     def show(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Give these parameters stand-ins, too, unless they are frozen."""
+        """Put a stand-in into the `.grad` of each of these parameters that isn't frozen and has none yet."""
         self.are_shown = True
         for parameter in parameters:
             if parameter.requires_grad and parameter not in self._shown:
@@ -73,6 +74,7 @@ class GradientStandIns:
             self._hook = register_optimizer_step_pre_hook(self._before_any_step)
 
     def withdraw(self) -> None:
+        """Set `.grad` back to None wherever `show` has put a stand-in."""
         for parameter in self._shown:
             parameter.grad = None
         if self._hook is not None:

@@ -37,7 +37,7 @@ lazy from elaswave.engines.pipeline.models.loaded import LoadedLM
 
 
 def _fit_to_run(model: PipelineModel, member: Member) -> None:
-    """Fit a model to the training that it resumes, and check it against the stages."""
+    """Tie a model's weights as in the checkpoint that it resumes, and warn if it doesn't suit the stages."""
     manifest = resumed_manifest(member.config) if model.can_adopt_ties else None
     if manifest and (wrong := model.adopt_ties(manifest.whole_shapes)):
         note_left_out(wrong)
@@ -65,7 +65,7 @@ class ModelHandle:
 
     Attributes:
         hands_back: whether every worker gets all weights at the end of the loop.
-        watch: looks after the parameters that a script sees, from the start of its loop.
+        watch: intercepts a script's reads and writes of parameters, from the start of its loop.
 
     Example:
         pipeline.load_state_dict(pipeline.state_dict())
@@ -151,7 +151,7 @@ class ModelHandle:
         engine = self._engine
         member = engine.member
         step = engine.open_step
-        if member.body.is_repeating:
+        if member.body.is_repeating:  # the step is committed already; only the script's code runs again
             return 0.0
         if tuple(micro_batches) != step.micro_batches:
             raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {step.micro_batches}")
@@ -173,7 +173,7 @@ class ModelHandle:
         return sum(self.losses.values())
 
     def paused(self) -> AbstractContextManager[None]:
-        """Return the context for the job's own code within a script's body, in which parameters are not watched."""
+        """Return a context in which uses of parameters are not taken for the script's; for the job's own code."""
         return nullcontext() if self.watch is None else self.watch.paused()
 
     def set_watch(self, watch: WeightWatch) -> None:
@@ -213,7 +213,7 @@ class ModelHandle:
             self.watch.fetch_all()
 
     def _all_weights(self) -> list[torch.Tensor]:
-        """All-gather the weights of the last step, unless every worker has them. Collective."""
+        """Return the whole model's float32 weights after the last step, all-gathered if necessary. Collective."""
         engine = self._engine
         member = engine.member
         plan = engine.plan
@@ -256,6 +256,7 @@ class ModelHandle:
             return lambda index: cast(torch.Tensor, parts.weights.parameter(index))
         if self._engine.state.has_layout:
             raise ConfigError("model", f"step {step}", ELSEWHERE)
+        # The training hasn't begun, so these are the initial weights.
         flat = torch.cat([layers.initial_values(unit) for unit in range(len(layers.parameter_table.layers_by_unit))])
         return lambda index: flat[parameters[index].start : parameters[index].stop].view(parameters[index].shape)
 

@@ -107,9 +107,10 @@ class OptimizerHandle:
         engine.optimizer = self
 
     def _rule(self, make: MakeOptimizer, groups: Groups, schedule: Any, whole: set[int] | None = None) -> UpdateRule:
-        """Try an optimizer out, and return its rule: with one schema for all groups if it is elementwise.
+        """Run an optimizer on tiny weights to find out what state it keeps, and return how to step it in shards.
 
-        Given the groups that are known to need `whole` weights, even none, each group gets a schema of its own.
+        An elementwise one gets a single schema. Given the groups that need `whole` weights, even none, each has its
+        own.
         """
         member = self._engine.member
         if is_scheduler(schedule):

@@ -65,7 +65,7 @@ class ScriptOptimizers:
         return rule
 
     def _names_in(self, optimizer: Optimizer) -> dict[Any, str]:
-        """Return the name of the weight that each parameter of an optimizer is, if any; ConfigError for a stranger."""
+        """Map an optimizer's parameters to their weights' names; raise ConfigError for one that the model lacks."""
         layers = self._engine.parts.layers.whole
         table = layers.parameter_table
         index_of = {id(parameter): index for parameter, index in self._engine.parts.held.script_parameters.indexed()}
@@ -91,7 +91,7 @@ class ScriptOptimizers:
     def _rule_of(
         self, optimizer: Optimizer, schedule: Any, names: dict[Any, str], is_one_of_several: bool
     ) -> UpdateRule:
-        """Return the rule of one optimizer, whose parameters are the weights of these `names`."""
+        """Derive the update rule that imitates one optimizer; `names` has the weight's name for each parameter."""
         places = [
             {names[each]: place for place, each in enumerate(group["params"]) if each in names}
             for group in optimizer.param_groups
@@ -117,7 +117,7 @@ class ScriptOptimizers:
         return replace(rule, options=self._options[-1].at)
 
     def adopt_made(self, rule: UpdateRule) -> UpdateRule:
-        """Return the rule of the script's function, with the options of an optimizer that has no real parameters."""
+        """Adopt the rule of a script's optimizer factory; a dummy optimizer shows the script its groups and state."""
         layers = self._engine.parts.layers
         wholes = layers.whole.parameter_table.parameters
         stored = layers.parameter_table.parameters
@@ -144,12 +144,13 @@ class ScriptOptimizers:
         return [part for each in self._options for part in (each.optimizer, each.scheduler, each.record) if part]
 
     def preparing(self, make_attempt: Callable[[], Attempt]) -> Callable[[], Attempt]:
-        """Return a maker of attempts that also brings the options and the schedulers to each attempt's step."""
+        """Wrap `make_attempt`, so that it also brings the options and the schedulers to each attempt's step."""
         self.state.begin()
 
         def make_prepared() -> Attempt:
             attempt = make_attempt()
             member = self._engine.member
+            # If the script's state isn't kept, a recovery doesn't repeat the code that a failure has cut short.
             was_cut = member.config.elasticity.script_state.is_off and member.last_recovery is not self._recovery
             self._recovery = member.last_recovery
             are_stale = [options.prepare(attempt.step, was_cut=was_cut) for options in self._options]

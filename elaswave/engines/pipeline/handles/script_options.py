@@ -3,7 +3,7 @@
 The groups and the scheduler are variables of the script, so they reach new workers and checkpoints like all others.
 The *plan* is what a schedule gives if the script changes nothing; a copy of the scheduler finds it. It tells the rates
 of later steps. It also sets the script's objects where variables can't: if a checkpoint or a new worker lacks them, or
-if the run resumes with another schedule.
+if the run resumes with another schedule. A step's *body* is the script's code inside `with attempt:`.
 """
 
 import copy
@@ -102,7 +102,7 @@ class ScriptOptions:
     # -- before a step's body ----------------------------------------------------------------------------------
 
     def prepare(self, step: int, *, was_cut: bool = False) -> bool:
-        """Bring the groups and the scheduler to a step; return whether the variables have lacked the step before.
+        """Bring the groups and the scheduler to `step`; return whether they had missed the step before it.
 
         With `was_cut`, a failure may have ended the last body early, and that isn't repeated.
         """
@@ -136,11 +136,12 @@ class ScriptOptions:
             self._step_scheduler(is_last=True)
 
     def _plan_of(self, step: int) -> tuple[str, tuple[float, ...]]:
+        """Return the schedule's identity and its rates in a step, by which a changed schedule is recognised."""
         assert self._schedule is not None
         return self._schedule.beginning, _rates(self._rule.options(step))
 
     def _position(self) -> tuple[float | None, ...]:
-        """Return numbers that change when the scheduler is stepped; its rates, unless it shows what it counts."""
+        """Return numbers that change when the scheduler is stepped: its counters, or else the learning rates."""
         numbers = _numbers_of(self.scheduler)
         return tuple(map(numbers.get, self._counters)) or _rates(self.optimizer.param_groups)
 
@@ -154,7 +155,7 @@ class ScriptOptions:
         if has_moved and record.stepped_by == JOB:
             raise ConfigError("schedule", type(self.scheduler).__name__, STEPPED_TWICE)
         if not has_moved and (record.stepped_by == JOB or was_cut):
-            with suppress(*[Exception] * is_last):
+            with suppress(*[Exception] * is_last):  # a schedule may end with the last step
                 self.scheduler.step()
 
     def _check_scheduled_rates(self) -> None:
@@ -164,7 +165,7 @@ class ScriptOptions:
             raise ConfigError("param_groups", f"lr = {rates}", SCHEDULED)
 
     def _follow_plan(self, step: int) -> None:
-        """Set the options that the schedule changes, and the script's scheduler, as the plan has them in a step."""
+        """Set the script's scheduler, and the options that it changes, to what the schedule has for `step`."""
         plans = self._rule.options(step)
         earlier = self._rule.options(self.record.step) if self.record.step == step - 1 > 0 else plans
         for group, first, plan, before in zip(self.optimizer.param_groups, self._first, plans, earlier, strict=False):
@@ -174,7 +175,7 @@ class ScriptOptions:
             self._schedule.set_scheduler(self.scheduler, step)
 
     def _undone_changes(self, made_with: tuple[Mapping[str, str], ...]) -> Iterator[tuple[int, str, Any]]:
-        """Yield the options that this run has begun otherwise than an earlier one, whose values it has got."""
+        """Yield (group, name, value) for each option that a resumed script has changed and the checkpoint set back."""
         for number, (group, earlier) in enumerate(zip(self.optimizer.param_groups, made_with, strict=False)):
             for name in _changed(self._first[number], group):
                 if earlier.get(name) != self._made_with[number].get(name):
@@ -183,7 +184,7 @@ class ScriptOptions:
     # -- at the step -------------------------------------------------------------------------------------------
 
     def take(self, step: int) -> str:
-        """Keep the present options as those of a step, and describe how they differ from the first ones.
+        """Record the present options as those of `step`; return their changes as text, for workers to compare.
 
         Raises ConfigError if the job can't follow them.
         """
@@ -228,7 +229,7 @@ class ScriptOptions:
             raise ConfigError("param_groups", len(groups), OTHER_GROUPS)
 
     def _kinds(self) -> tuple[object, ...]:
-        """Return the kinds of the values of all attributes and options that the optimizer is known to take."""
+        """Return the `_kind_of` each option and attribute; a new combination may make the optimizer step otherwise."""
         attributes = attributes_of(self.optimizer) if self._imitator else {}
         groups = zip(self.optimizer.param_groups, self._first, strict=False)
         return *map(_kind_of, attributes.values()), *(
@@ -236,7 +237,7 @@ class ScriptOptions:
         )
 
     def _try_out(self, options: Options) -> None:
-        """Raise ConfigError if the optimizer needs more with these options than the job has found at its start."""
+        """Raise ConfigError if these options make the optimizer keep new state, or cease to be elementwise."""
         rule = self._rule
         for number, (names, first) in enumerate(zip(state_names(rule, options), state_names(rule), strict=True)):
             if new := sorted(names - first):
@@ -257,7 +258,7 @@ class ScriptOptions:
         return first, *others
 
     def at(self, step: int) -> Options:
-        """Return the options of a step: those that it has taken, or else the best that is known of it."""
+        """Return a step's options: as `take` recorded them, or else the script's present ones, or the schedule's."""
         record = self.record
         last_step, last_rates = record.last_step, record.last_rates
         if step in self._taken:
@@ -272,7 +273,7 @@ class ScriptOptions:
 
 
 def _kind_of(value: Any) -> object:
-    """Return as much of an option or attribute as may choose how an optimizer steps, rather than how far."""
+    """Reduce a value to what may select a code path in an optimizer: a text, a length, zero or not, or its type."""
     if isinstance(value, str | list | tuple | set | dict):
         return value if isinstance(value, str) else len(value)
     return bool(value) if isinstance(value, int | float) else type(value)

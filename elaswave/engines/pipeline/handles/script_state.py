@@ -70,13 +70,13 @@ class ScriptState:
         self._views = list[StateView]()
         self._given = dict[Any, State]()  # what the optimizers had when the loop began, until a step is committed
         self._hooks = list[RemovableHandle]()
-        self._groups_aside = list[dict[str, Any]]()
+        self._real_groups = list[dict[str, Any]]()
         self._read = dict[Any, tuple[State, object]]()  # by parameter: its state after `_step`, and a digest of that
         self._step = -1
         self.check()
 
     def _place_of(self, name: str) -> tuple[Range, int, Mapping[str, str]]:
-        """Return a range of a weight, the number of its group in the optimizer, and the kind that holds each state."""
+        """Return a weight's first flat range, its parameter group, and for each state the shard's tensor's name."""
         span = self._weight_shards[name][0].start, self._weight_shards[name][0].stop
         rule = self._rule
         number = rule.groups.number_of(span)
@@ -97,7 +97,7 @@ class ScriptState:
             return
         slot = shard.state(0)
         scalars = {FRESH: False, **group_marks(self._rule.groups)}
-        lagging = dict[Range, Scalars]()
+        lagging = dict[Range, Scalars]()  # weights without state, or whose counters differ from their group's
         for name in self._names.values():
             _, group, kinds = self._place_of(name)
             state = states.get(name, {})
@@ -119,7 +119,7 @@ class ScriptState:
     # -- during the training -----------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Put views in the place of the optimizers' own state, when the loop begins."""
+        """Replace each optimizer's `state` by a `StateView`, and hook its step and loading, when the loop begins."""
         for optimizer in () if self._views else self._optimizers:
             self._given |= optimizer.state.items()
             keys = [key for group in optimizer.param_groups for key in group["params"] if key in self._names]
@@ -155,18 +155,18 @@ class ScriptState:
             self._given = {}
 
     def _before_own_step(self, optimizer: Optimizer, *_: object) -> None:
-        """Let a step that the script makes itself find no parameters, and count in copies of the groups."""
+        """Make the script's own `optimizer.step()` a no-op by hiding the parameters; refuse real gradients."""
         gradients = (each.grad for group in optimizer.param_groups for each in group["params"])
         if any(type(gradient) is torch.Tensor and gradient.any() for gradient in gradients):
             raise ConfigError("optimizer", type(optimizer).__name__, OWN_STEP)
-        self._groups_aside = optimizer.param_groups
-        optimizer.param_groups = [{**group, "params": []} for group in self._groups_aside]
+        self._real_groups = optimizer.param_groups
+        optimizer.param_groups = [{**group, "params": []} for group in self._real_groups]
 
     def _after_own_step(self, optimizer: Optimizer, *_: object) -> None:
-        optimizer.param_groups = self._groups_aside
+        optimizer.param_groups = self._real_groups
 
     def show_counters(self) -> None:
-        """Set the numbers that an optimizer itself changes in its groups to those after the last step."""
+        """Copy the counters that an optimizer keeps in its `param_groups` from the shard into the script's groups."""
         if self._rule.schema.group_scalars:
             self._engine.migration.await_shard()  # a recovery moves parts of the state in the background
             scalars = self._engine.shards.optimizer.host_slot()[0].scalars
@@ -264,5 +264,6 @@ def _number(value: Any, dtype: torch.dtype | None) -> Any:
 
 
 def _digest(state: State) -> object:
+    """Return a value that changes whenever a parameter's state does."""
     tensors = {name: value.detach().cpu().flatten() for name, value in state.items() if isinstance(value, torch.Tensor)}
     return digest_of_all(tensors), sorted((name, repr(state[name])) for name in state.keys() - tensors.keys())

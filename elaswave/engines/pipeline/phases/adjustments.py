@@ -1,4 +1,4 @@
-"""Changes the weights that change without the optimizer: see `state.max_norm` and `layers.experts`."""
+"""Weight updates that bypass the optimizer: embeddings' `max_norm` (`state.max_norm`), and MoE routers' biases."""
 
 from collections.abc import Collection, Sequence
 from itertools import accumulate, pairwise

@@ -14,7 +14,7 @@ from elaswave.engines.pipeline.planner.plan import Plan, Segment
 def coming_reads(
     member: Member, batches: MicroBatches, num_layers: int, plan: Plan, operations: Sequence[Operation]
 ) -> Iterator[tuple[Read[Any], SampleIds]]:
-    """Yield the reads of the open step's `operations`, and then those of the next step if the plan stays."""
+    """Yield the data reads to prefetch: of this step's forward `operations`, then of the next step in this plan."""
 
     def needs_batch(segment: Operation | Segment) -> bool:
         return segment.start == 0 or segment.stop == num_layers

@@ -62,6 +62,7 @@ class Exchange:
         member = self._member
         plan = self._planner.present_plan
         buckets = []
+        # Every other bucket comes first, so that all pairs of neighbours can work at the same time.
         for number in sorted(range(len(plan.buckets)), key=lambda number: (number % 2, number % 4, number)):
             bucket = plan.buckets[number]
             if member.index in bucket.members:
@@ -71,7 +72,7 @@ class Exchange:
         return buckets
 
     def unsharded_steps(self) -> UnshardedSteps:
-        """Return what steps whole weights in the present layout, for an optimizer that needs them."""
+        """Return the helper for optimizers that need whole matrices, such as Muon; a new one for each layout."""
         shards = self._state.shards
         if self._unsharded_steps is None or self._unsharded_steps.layout is not shards.layout:
             self._unsharded_steps = UnshardedSteps(
@@ -91,7 +92,7 @@ class Exchange:
         return [*groups, self._member.world()] if self._sends_updates() or self._sends_activations() else groups
 
     def _sends_updates(self) -> bool:
-        """Return whether shards are updated on a device, from which updates then go to the holders of snapshots."""
+        """Return whether the optimizer steps on the device, and sends its gradients from there to snapshot holders."""
         return isinstance(self._state.shards.optimizer, DeviceOptimizer) and self._member.config.snapshot.copies > 0
 
     def _sends_activations(self) -> bool:
@@ -100,7 +101,7 @@ class Exchange:
         return self._gradients.device != CPU and (plan.has_transfers or plan.degrees.group_size > 1)
 
     def is_all_to_all(self, group: Group) -> bool:
-        """Return whether a group is one whose members compute their layers together."""
+        """Return whether `group` is a tensor- or expert-parallel group, whose members all send to each other."""
         plan = self._planner.present_plan
         members = plan.group_of(plan.index_of(group.members[0]))
         return len(members) > 1 and group.members == plan.worker_ids[members.start : members.stop]
@@ -140,7 +141,7 @@ class Exchange:
         return group if group.device == device else None
 
     def device_messages(self, local_schedule: LocalSchedule) -> DeviceMessages | None:
-        """Return what sends and receives activations between devices; None if the built-in transport does."""
+        """Return the NCCL transport for an attempt's activations; None if they use the built-in transport."""
         if not self._sends_activations() or (device_group := self._device_group()) is None:
             return None
         world = self._member.world()
@@ -155,7 +156,7 @@ class Exchange:
         return torch.Stream(self._gradients.device)
 
     def send_update_between_devices(self, update: Update) -> None:
-        """Send a shard's update to its holders, by NCCL if that has formed, and wait for the updates of others."""
+        """Send this shard's gradient to its snapshot holders, by NCCL if that has formed, and receive the others'."""
         member = self._member
         world = member.world()
         shards = self._state.shards
@@ -164,9 +165,8 @@ class Exchange:
         assert isinstance(shards.optimizer, DeviceOptimizer)
         host_copies = shards.optimizer.host_copies
         largest = max(map(shards.layout.size, range(shards.layout.num_shards)))
-        has_replicas = any(
-            bucket.group.size > 1 for bucket in self.buckets()
-        )  # or else the sums may be the update itself
+        # The gradient sums lend their memory for receiving, but not without replicas, as they may then be the update.
+        has_replicas = any(bucket.group.size > 1 for bucket in self.buckets())
 
         def send(backend_of: Via) -> None:
             lend = gradients.lend() if has_replicas else lambda _: None

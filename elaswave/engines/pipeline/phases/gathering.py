@@ -25,10 +25,7 @@ from elaswave.state.zero.stepper import runs_in_shard
 def gather_weights(
     member: Member, held: HeldLayers, shards: LocalShards, buckets: Sequence[HeldBucket], version: int
 ) -> None:
-    """All-gather the updated weights of this worker's layers, in place of those that the step was computed with.
-
-    `version` is the number of the step.
-    """
+    """All-gather this worker's weights after step `version`, in place of those that the step was computed with."""
     pieces = dict(shards.layout.pieces(shards.index))
     weights = held.weights
     state, _ = shards.optimizer.host_slot()
@@ -59,7 +56,7 @@ def gather_weights(
 
 
 def gather_float32(member: Member, held: HeldLayers, state: ShardedState) -> None:
-    """Fetch the few weights that are not to be rounded, such as experts' biases, from the shards. Collective."""
+    """Fetch the few weights that compute in float32, such as routers' biases, from the shards. Collective."""
     if not held.float32_parameters:
         return
     state.migration.await_shard()  # a recovery moves parts of the state in the background
@@ -150,6 +147,7 @@ def _gather_on_host(
             member.communicator.await_device(arrived)
         collective_backend.all_gather(select_ranges(master, own_part).to(weights.dtype), weights.flat(key), block)
         next_block = all_blocks[index + 1] if index + 1 < len(all_blocks) else []
+        # Units that end before the next block are complete, so the device can load them now.
         first_missing = min((ranges[0][0] for ranges in next_block if ranges), default=weights.buckets.size(key))
         weights.mark_filled([unit for unit in key if weights.buckets.of_unit(unit).stop <= first_missing], version)
         weights.refresh_device()

@@ -20,10 +20,7 @@ class LocalSchedule:
     def __init__(
         self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
     ) -> None:
-        """Order the passes of `tasks` (micro-batches to compute) for the member with this index in the plan.
-
-        `costs` has the relative time of each layer.
-        """
+        """Order the passes of `tasks` (micro-batches) for `member`; `costs` has each layer's relative time."""
         self._tasks = tasks
         self._costs = costs
         self._speeds = plan.speeds
@@ -69,7 +66,6 @@ class OpenStep:
     """
 
     def __init__(self, clock: Clock, meters: Meters, gradients: StageGradients) -> None:
-        """Start an empty record of the uncommitted step's progress, from which that step continues after a failure."""
         self._clock = clock
         self._meters = meters
         self._gradients = gradients

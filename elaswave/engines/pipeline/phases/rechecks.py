@@ -5,8 +5,8 @@ needs no further memory. A team is one pipeline of workers; if there is only one
 Digests are linear, so those of a team's members add up to the same, however the team divides the layers.
 
 Holders of snapshots repeat the optimizer's step, and so check its owner: a wrong step stays in the owner's state, so
-the next comparison of the snapshots shows it. They only copy the results of whole weights, so in drawn steps a second
-member steps each of these, too.
+the next comparison of the snapshots shows it. They only copy the results of `unsharded_steps`, so in drawn steps a
+second member repeats each of these. The *referee* is the `CorruptionChecker`; a *ruling* is its response to a fault.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -89,7 +89,6 @@ class PipelineRechecks:
         compute: Compute,
         agree_on_script: Callable[[], None],
     ) -> None:
-        """Set up the detection of silent data corruption, which recomputes micro-batches and compares the results."""
         self._member = member
         self._gradients = gradients
         self._loss = loss
@@ -159,7 +158,7 @@ class PipelineRechecks:
     # -- batches -----------------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """Run the checks for silent data corruption that are due, and decide whether to check the step's reduction.
+        """Run the corruption checks that are due before a step, and decide whether to check its reduction, too.
 
         The gradient sums are left empty. Raises as `CorruptionChecker.enforce` does. `referee.share` is the fraction of
         the work that is checked.
@@ -192,7 +191,7 @@ class PipelineRechecks:
         if not referee.checks_newcomers or (member.size == 1 and not referee.is_asked_for):
             return None
         is_forced = step in referee.check_state.forced_steps
-        if step in member.config.training.iterations_to_skip:
+        if step in member.config.training.iterations_to_skip:  # it computes nothing, so a forced check moves on
             referee.check_state = referee.check_state.forcing(step + 1) if is_forced else referee.check_state
             return None
         num_batches = len(self._planner.present_plan.first_tasks(self._loss.micro_batches_per_step))
@@ -215,9 +214,10 @@ class PipelineRechecks:
         return None if finding is None else referee.rule_on(self._members, finding, chance, steps_repeat=True)
 
     def confirms_not_finite(self, micro_batch: int) -> bool:
-        """Return whether a micro-batch is not finite on every team, as with bad data; true if nothing is checked.
+        """Recompute a micro-batch on every pipeline, and return whether it is not finite on all, as with bad data.
 
-        Collective. The gradient sums are lost. Raises as `CorruptionChecker.enforce` does.
+        Collective. It is true if checks are off. The gradient sums are lost. Raises as `CorruptionChecker.enforce`
+        does.
         """
         referee = self.referee
         if not (self.is_on and referee.checks_newcomers):
@@ -278,8 +278,8 @@ class PipelineRechecks:
         """Have each pipeline (team) compute its micro-batch, and return the checksum of each one's gradients."""
         team = self._own_team(tasks)
         own_digest = 0 if team is None else self._compute_own_segments(tasks[team], log)
-        rows = gather_json(self._member.world(), [team, own_digest])
-        by_team = [[digest for its_team, digest in rows if its_team == team] for team in range(len(tasks))]
+        by_member = gather_json(self._member.world(), [team, own_digest])
+        by_team = [[digest for its_team, digest in by_member if its_team == team] for team in range(len(tasks))]
         return [NOT_FINITE if NOT_FINITE in digests else combine(digests) for digests in by_team]
 
     def _compute_own_segments(self, task: Task, log: OperationLog | None) -> int:
@@ -301,20 +301,14 @@ class PipelineRechecks:
 
     @contextmanager
     def _unrecorded_part(self, part: StepPart, **_: Any) -> Generator[None]:
-        """Report progress to the node, without marking a part of the step.
-
-        A check is not timed, traced or hit by injected faults.
-        """
+        """Stand in for `Member.part` in a check: report progress, but without timing, tracing or injected faults."""
         self._member.liveness.note_point(self._member.step, part)
         yield
 
     # -- sums --------------------------------------------------------------------------------------------------
 
     def new_audit(self) -> SumAudit | None:
-        """Return an audit, which checks by digests that a reduction adds correctly; None if this step isn't audited.
-
-        The audit's workers are all members.
-        """
+        """Return an audit, which checks by digests that a reduction adds correctly; None if this step has none."""
         is_audited = self._audits_sums and self.referee.share > 0
         return SumAudit(self._member.size, self._member.communicator.read) if is_audited else None
 
@@ -334,9 +328,9 @@ class PipelineRechecks:
     # -- weights -----------------------------------------------------------------------------------------------
 
     def with_unsharded_steps(self, steps: UnshardedSteps, optimizer: ShardedOptimizer, update: Update) -> Update:
-        """Return an update with the results of the whole weights, which are checked in drawn steps. Collective.
+        """Run the `UnshardedSteps`, twice in randomly drawn steps, and return the update with their results.
 
-        Raises as `UnshardedSteps.run` and `CorruptionChecker.enforce` do.
+        Collective. Raises as `UnshardedSteps.run` and `CorruptionChecker.enforce` do.
         """
         member = self._member
         referee = self.referee

@@ -57,12 +57,12 @@ def reduce_shard(
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))
         addends = gradients.sums[key].source
-        is_sum = group.size == 1 and addends.device == shard.device and other_sums is None  # so it needs no copy
+        needs_no_reduction = group.size == 1 and addends.device == shard.device and other_sums is None
         if audit is not None:
             _audit_parts(audit, addends, shards.layout.spans(number), members)
         with backend.reducing(addends, all_blocks) as reduce_next:
             for ranges, block in zip(own_blocks, all_blocks, strict=True):
-                if is_sum:
+                if needs_no_reduction:
                     sums = select_ranges(addends, block[0])
                 elif is_float:
                     reduce_next(sums := select_ranges(shard, ranges))

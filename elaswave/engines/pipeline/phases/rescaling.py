@@ -1,11 +1,11 @@
-"""Has a pipeline's step computed again at another scale.
+"""Decides when a step must be computed again with another scale of its gradient sums or of its loss.
 
 Gradients may not fit their fixed-point sums; `numerics.scales` has that rule. Or the scale of the loss was wrong: it is
 divided by a nominal number of targets, and the vote corrects the sum. That is only right if the backward pass is
-linear. So once a step with foreign code in that pass needs a correction, it is computed again, and from then on the
-targets of each step are counted ahead. Where a loss counts in its own way, the last step's ratio of the two counts is
-assumed, and a step for which that proves wrong is computed again. All of this follows from the vote and the scales,
-which are part of the state.
+linear, which a script's hooks and autograd functions (*foreign code*) may not be. So once a step with such code needs a
+correction, it is computed again, and from then on the targets of each step are counted ahead. Where a loss counts in
+its own way, the last step's ratio of the two counts is assumed, and a step for which that proves wrong is computed
+again. All of this follows from the vote and the scales, which are part of the state.
 """
 
 import math
@@ -30,7 +30,7 @@ from elaswave.state.numerics import scales
 from elaswave.state.zero.schema import FRESH
 
 NAMED_MAX = 3  # parameters that an event names
-NUM_MARKS = 2  # integers in a vote before those of the fit: for foreign backward code, and for gradients of the loss
+NUM_MARKS = 2  # flags that begin `Vote.fit`: foreign code in a backward pass, and gradients of the loss's parameters
 LOSS_TRIES = 2  # with the targets counted ahead, and with the count that this has given
 
 
@@ -67,7 +67,7 @@ class Rescaler:
         self._loss = loss
         self._open_step = open_step
         self._sums_squares = sums_squares
-        self._num_marks = 0 if loss.is_built_in else NUM_MARKS
+        self._num_flags = 0 if loss.is_built_in else NUM_MARKS
         self._last_loss_change = 0  # a limit for the open step, as fast numerics may give ever new counts
 
     def begin_attempt(self) -> None:
@@ -80,15 +80,16 @@ class Rescaler:
         """Encode for the step's vote whether this member's gradients fit the ranges of their fixed-point sums."""
         config = self._member.config
         gradients = self._gradients
-        marks = [gradients.needs_true_size, bool(gradients.of_loss)][: self._num_marks]
+        flags = [gradients.needs_true_size, bool(gradients.of_loss)][: self._num_flags]
         if config.training.numerics is Numerics.FAST:
-            return marks
+            return flags
         bound = self._open_step.scales.bound(_addends(config, self._loss.micro_batches_per_step))
         encode = scales.encode_shifts if self._open_step.scales.is_compact else scales.encode
         fit = encode(gradients.largest_magnitudes, self._exponents(), bound, len(self._parameters))
-        return np.concatenate([marks, fit]) if marks else fit
+        return np.concatenate([flags, fit]) if flags else fit
 
     def begin_tries(self) -> None:
+        """Limit how often the open step may be computed again for another scale of the loss."""
         self._last_loss_change = self._open_step.scales.loss_changes + LOSS_TRIES
 
     def other_scales(self, vote: Vote) -> scales.Scales | None:
@@ -96,26 +97,26 @@ class Rescaler:
         present = self._open_step.scales
         if vote.not_finite:
             return None
-        if self._has_wrong_size(vote) and present.loss_changes < self._last_loss_change:
+        if self._has_wrong_loss_scale(vote) and present.loss_changes < self._last_loss_change:
             return replace(present, loss=present.loss * vote.correction or 1.0, loss_changes=present.loss_changes + 1)
         return self._agree_on_scales() if self._needs_rescaling(vote) else None
 
-    def _has_wrong_size(self, vote: Vote) -> bool:
-        """Return whether foreign code in a backward pass has seen gradients of another size than in torch."""
-        if not (self._num_marks and vote.fit[0] and vote.correction) or self._sums_squares():
+    def _has_wrong_loss_scale(self, vote: Vote) -> bool:
+        """Return whether a script's backward code has seen gradients scaled otherwise than in plain PyTorch."""
+        if not (self._num_flags and vote.fit[0] and vote.correction) or self._sums_squares():
             return False
         return not math.isclose(vote.correction, 1.0, rel_tol=1e-6)
 
     def reduce_loss_gradients(self, vote: Vote) -> None:
         """Sum the gradients of the loss's own parameters, if any member has one. Collective."""
-        if self._num_marks and vote.fit[1]:
+        if self._num_flags and vote.fit[1]:
             addends = _addends(self._member.config, self._loss.micro_batches_per_step)
             correction = 1.0 if self._sums_squares() else vote.correction
             self._loss.reduce_gradients(self._member.world(), self._gradients.of_loss, addends, correction)
 
     def _needs_rescaling(self, vote: Vote) -> bool:
         """Return whether the step must be computed again, as gradients did not fit their fixed-point sums."""
-        fit = vote.fit[self._num_marks :]
+        fit = vote.fit[self._num_flags :]
         if not fit:
             return False
         if self._open_step.scales.is_compact:
@@ -131,7 +132,7 @@ class Rescaler:
         present = self._open_step.scales
         if not present.is_compact:
             return present
-        return present.shifted(scales.decode_shifts(vote.fit[self._num_marks :]), squared=self._sums_squares())
+        return present.shifted(scales.decode_shifts(vote.fit[self._num_flags :]), squared=self._sums_squares())
 
     def _agree_on_scales(self) -> scales.Scales:
         """Agree on fixed-point scales that the gradients fit, for computing the step again. Collective.
@@ -188,12 +189,12 @@ class Rescaler:
             return []
         bounds = [(parameter.start, parameter.stop) for parameter in self._parameters]
         stops = [stop for _, stop in bounds]
-        pieces = list[tuple[int, int, int]]()
+        runs = list[tuple[int, int, int]]()
         offset = 0
         for start, stop in intersect(ranges, bounds):
-            pieces.append((offset, offset + stop - start, exponents.get(bisect_right(stops, start), 0)))
+            runs.append((offset, offset + stop - start, exponents.get(bisect_right(stops, start), 0)))
             offset += stop - start
-        return pieces if is_compact or any(exponent for *_, exponent in pieces) else []
+        return runs if is_compact or any(exponent for *_, exponent in runs) else []
 
     def _exponents(self) -> scales.Exponents:
         """Return the exponents of the fixed-point scales with which the uncommitted step sums, by parameter."""

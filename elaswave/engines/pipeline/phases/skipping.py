@@ -1,7 +1,7 @@
 """Decides whether a step is skipped: as the user has named it, or as its loss or a gradient is not finite.
 
 A skipped step has its number and its samples, and is committed like any other, so a recovery needs to know nothing of
-it. Its update has no rows, and changes only the count of such steps in a row, which is a scalar of the state. A named
+it. Its update has no gradient, and changes only the count of such steps in a row, a scalar of the state. A named
 step loads and computes nothing. A value that is not finite passes through all stages, and the vote tells all of it.
 """
 
@@ -22,22 +22,21 @@ from elaswave.state.zero.skipping import IN_A_ROW
 
 
 def skip_of_named(state: ShardedState) -> Skip:
-    """Return the decision on a step of `training.iterations_to_skip`, which leaves the count in a row as it is."""
+    """Return the decision to skip a step in `training.iterations_to_skip`; the count of bad steps stays as it is."""
     return Skip("named", _in_a_row(state), "training.iterations_to_skip names it")
 
 
 def skip_of_not_finite(
     member: Member, batches: MicroBatches, state: ShardedState, rechecks: PipelineRechecks, not_finite: NotFinite | None
 ) -> Skip:
-    """Return the decision on a step that was `not_finite` here or on another member. Collective.
+    """Return the decision to skip a step in which some member's loss or gradient was not finite. Collective.
 
-    Raises:
-        Damaged: the value doesn't come again, so the data aren't to blame, and the step is repeated.
-        NumericsError: no further step may be skipped. The last one is saved.
+    Raises Damaged, which repeats the step, if a recomputation is finite, as the data aren't to blame then. Raises
+    NumericsError, after saving the last step, if no further step may be skipped.
     """
     step = member.step + 1
-    rows = gather_json(member.world(), not_finite)
-    place, micro_batch, cause = min(NotFinite(*row) for row in rows if row)
+    reports = gather_json(member.world(), not_finite)
+    place, micro_batch, cause = min(NotFinite(*report) for report in reports if report)
     if micro_batch is not None and not rechecks.confirms_not_finite(micro_batch):
         raise state.damage_error(member.step, f"micro-batch {micro_batch} of step {step} was not finite by a fault")
     if micro_batch is not None and place == IN_GRADIENT:
@@ -50,6 +49,7 @@ def skip_of_not_finite(
 
 
 def _in_a_row(state: ShardedState) -> int:
+    """Return how many consecutive steps were skipped as not finite; the count is a scalar of the optimizer state."""
     return int(state.shards.optimizer.host_slot()[0].scalars.get(IN_A_ROW) or 0)
 
 

@@ -1,8 +1,9 @@
-"""Steps the weights whose optimizer needs them whole, as Muon does, although shards and weight shards cut through them.
+"""Runs optimizers that need whole matrices, as Muon does, although ZeRO and tensor parallelism have cut them up.
 
-Before a step is decided, the owners of such a weight send its gradient, values and state to one member, its *stepper*.
-That steps this copy with the user's optimizer, and returns the results. They become rows of the `Update`, which owners
-and holders of snapshots only copy. No shard is overwritten here, so a failure needs no care.
+Before a step is decided, the owners of such a weight (a `Whole`) send their `Piece`s of its gradient, values and state
+to one member, its *stepper*. That steps this copy with the user's optimizer, and returns the results. They become
+*rows* of the `Update`: flat tensors over the same elements, one each for gradient, values or a kind of state. Owners
+and holders of snapshots only copy them. No shard is overwritten here, so a failure needs no care.
 
 The stepper is the member that has most of the weight, unless it has its share of the work already. So most elements
 stay where they are. The others travel in a few *rounds*, each with one message for a pair of members, there and back.
@@ -46,7 +47,7 @@ DISTANCES = range(3)  # a check has a weight stepped by the members so many plac
 
 
 class Piece(NamedTuple):
-    """Elements of a weight that one member owns: in which of its spans, where there, and where in the shard."""
+    """The elements of a weight that one member owns, with their place in one of `Whole.spans` and in the shard."""
 
     owner: int
     span: int
@@ -85,21 +86,21 @@ def assign(wholes: Sequence[Whole], layout: Layout) -> list[list[Assignment]]:
         return tuple(sorted({member for unit in units for member in holders[unit]}))
 
     costly_first = [(whole, candidates_for(whole)) for whole in sorted(wholes, key=lambda w: -cost_of(w.shape))]
-    room = [0.0] * layout.num_shards
+    spare_work = [0.0] * layout.num_shards  # how much more each member may take
     for candidates, costs in grouped((candidates, cost_of(whole.shape)) for whole, candidates in costly_first).items():
         share = SLACK * sum(costs) / len(candidates)
         for member in candidates:
-            room[member] += share
+            spare_work[member] += share
     assignments = []
     for whole, candidates in costly_first:
         pieces = [*_pieces_of(whole, shard_ranges)]
         owned = Counter[int]()
         for piece in pieces:
             owned[piece.owner] += piece.size
-        with_room = (owner for owner, _ in owned.most_common() if room[owner] >= cost_of(whole.shape))
-        if (stepper := next(with_room, None)) is None:
-            stepper = max(candidates, key=room.__getitem__)
-        room[stepper] -= cost_of(whole.shape)
+        with_capacity = (owner for owner, _ in owned.most_common() if spare_work[owner] >= cost_of(whole.shape))
+        if (stepper := next(with_capacity, None)) is None:
+            stepper = max(candidates, key=spare_work.__getitem__)
+        spare_work[stepper] -= cost_of(whole.shape)
         assignments.append(Assignment(whole, stepper, pieces))
     by_stepper = grouped((assignment.stepper, assignment) for assignment in assignments).values()
     most_elements = max(sum(math.prod(whole.shape) for whole, *_ in stepped) for stepped in by_stepper)
@@ -129,6 +130,7 @@ class UnshardedSteps:
         ]
 
     def _routes_of(self, assignment: Assignment) -> Iterator[tuple[int, int]]:
+        """Yield (owner, stepper) for each piece of a weight, also for the other steppers that a check uses."""
         for piece, distance in product(assignment.pieces, DISTANCES):
             yield piece.owner, (assignment.stepper + distance) % self.layout.num_shards
 
@@ -144,7 +146,7 @@ class UnshardedSteps:
         return self._run(optimizer, update, None).update
 
     def run_checked(self, optimizer: ShardedOptimizer, update: Update, strikes: Strikes) -> Update | Finding:
-        """Do what `run` does, and also have the next member step each weight; if they differ, return why. Collective.
+        """Do what `run` does, but step each weight on two members; if they differ, return who is wrong. Collective.
 
         For that, up to three members step each weight twice more. `strikes` are the earlier mismatches of workers.
         """
@@ -152,6 +154,7 @@ class UnshardedSteps:
         world = member.world()
 
         def results_of(run: UpdateBuilder) -> dict[str, tuple[str, int]]:
+            """Gather, by the name of each weight, the worker that has stepped it and the digest of its result."""
             by_worker = zip(world.members, gather_json(world, run.digests), strict=True)
             return {name: (worker_id, digest) for worker_id, digests in by_worker for name, digest in digests.items()}
 
@@ -179,6 +182,7 @@ class UnshardedSteps:
         world = member.world()
 
         def work(backend_of: Via) -> UpdateBuilder:
+            """Run all rounds, with each stepper moved on by `distance`."""
             run = UpdateBuilder(optimizer, update, backend_of(world), self._device, is_check=distance is not None)
             for assignments in self._rounds:
                 run.step_round(
@@ -210,17 +214,17 @@ class UpdateBuilder:
     def __init__(
         self, optimizer: ShardedOptimizer, update: Update, backend: Carrying, device: torch.device, *, is_check: bool
     ) -> None:
-        """Make the new update. It has memory of its own, as the gradient may be the sums, which a recovery needs."""
+        """Copy `update` into new memory, as its gradient may be the gradient sums, which a recovery needs."""
         self._rule = optimizer.rule
         self._backend = backend
         self._device = device
         self._is_check = is_check
-        slot = optimizer.on_device() if isinstance(optimizer, DeviceOptimizer) else optimizer.state()
+        shard = optimizer.on_device() if isinstance(optimizer, DeviceOptimizer) else optimizer.state()
         gradient = as_float(update.rows[0]).clone()
         rows = [gradient, *(scratch(len(gradient), device=gradient.device) for _ in range(1, self._rule.num_rows))]
-        has_start = len(update.rows) > 1
-        self._state = slot.tensors | ({MASTER: rows[1].copy_(update.rows[1])} if has_start else {})
-        self._cohorts, _ = Stepper(self._rule, ()).cohorts(slot.scalars, update.skipped)
+        has_start = len(update.rows) > 1  # the update brings adjusted weights to start from
+        self._state = shard.tensors | ({MASTER: rows[1].copy_(update.rows[1])} if has_start else {})
+        self._cohorts, _ = Stepper(self._rule, ()).cohorts(shard.scalars, update.skipped)
         self.update = replace(update, rows=rows, has_start=has_start)
         self.digests = dict[str, int]()
         self.error: Exception | None = None
@@ -233,10 +237,15 @@ class UpdateBuilder:
         moved = [
             (whole, stepper, piece) for whole, stepper, pieces in due for piece in pieces if piece.owner != stepper
         ]
+        # `lent` are this member's pieces that others step; each travels as its gradient, values and state.
         lent = [(whole, stepper, piece) for whole, stepper, piece in moved if piece.owner == rank]
-        arrived = self._swap(
+        arrived = self._exchange_pieces(
             [(stepper, self._rows_of(whole, piece)) for whole, stepper, piece in lent],
-            [(piece.owner, 1 + self._height(whole), piece.size) for whole, stepper, piece in moved if stepper == rank],
+            [
+                (piece.owner, 1 + self._num_results(whole), piece.size)
+                for whole, stepper, piece in moved
+                if stepper == rank
+            ],
         )
         returning = list[tuple[int, Rows]]()
         for whole, _, pieces in (each for each in due if each.stepper == rank):
@@ -246,19 +255,22 @@ class UpdateBuilder:
             tensors = self._step(whole, *_joined(whole, parts, self._device))
             for piece, results in zip(pieces, _divided(whole, pieces, tensors), strict=True):
                 if piece.owner == rank:
-                    self._keep(piece, results)
+                    self._store_results(piece, results)
                 else:
                     returning.append((piece.owner, results))
-        returned = self._swap(returning, [(stepper, self._height(whole), piece.size) for whole, stepper, piece in lent])
+        returned = self._exchange_pieces(
+            returning, [(stepper, self._num_results(whole), piece.size) for whole, stepper, piece in lent]
+        )
         for _, stepper, piece in lent:
-            self._keep(piece, next(returned[stepper]))
+            self._store_results(piece, next(returned[stepper]))
 
     def _scalars_of(self, whole: Whole) -> Scalars | None:
         """Return a weight's scalar state, such as its step count; None if the step skips it."""
         ranges = [span for span, _ in whole.spans]
         return next((cohort.scalars for cohort in self._cohorts if intersect(cohort.ranges, ranges)), None)
 
-    def _height(self, whole: Whole) -> int:
+    def _num_results(self, whole: Whole) -> int:
+        """Return how many tensors a weight's step gives: its values, and each kind of its optimizer state."""
         return len(self._rule.group_schemas[whole.group].kinds)
 
     def _rows_of(self, whole: Whole, piece: Piece) -> Rows:
@@ -266,8 +278,12 @@ class UpdateBuilder:
         kinds = self._rule.group_schemas[whole.group].stored_as.values()
         return [row[piece.in_shard] for row in (self.update.rows[0], *map(self._state.__getitem__, kinds))]
 
-    def _keep(self, piece: Piece, results: Rows) -> None:
-        """Put a piece's new values and state into the update; the first state takes the place of the gradient."""
+    def _store_results(self, piece: Piece, results: Rows) -> None:
+        """Write a piece's `results`, its new values and then its optimizer state, into the update's rows.
+
+        Row 1 takes the values, and row 0 the first state, as the gradient there is spent. The update has the rows of
+        the group with the most state, so some may be left over.
+        """
         gradient, values, *others = self.update.rows
         for row, result in zip((values, gradient, *others), results, strict=False):
             row[piece.in_shard] = result
@@ -290,15 +306,15 @@ class UpdateBuilder:
             self.digests[f"{whole.name}\n{whole.spans[0]}"] = digest_of_all(tensors)
         return tensors
 
-    def _swap(
+    def _exchange_pieces(
         self, outgoing: Sequence[tuple[int, Rows]], incoming: Sequence[tuple[int, int, int]]
     ) -> Mapping[int, Iterator[Rows]]:
         """Exchange pieces as float32, in one message for each member; return those that have come from each, in order.
 
-        `outgoing` has the receiver and the rows of each piece, and `incoming` the sender, the height and the size.
+        `outgoing` has the receiver and the rows of each piece, and `incoming` the sender, their number and size.
         """
         rows = grouped((rank, row.to(self._device, torch.float32)) for rank, piece in outgoing for row in piece)
-        shapes = grouped((rank, (height, size)) for rank, height, size in incoming)
+        shapes = grouped((rank, (num_rows, size)) for rank, num_rows, size in incoming)
         sizes = {rank: [*map(math.prod, of_rank)] for rank, of_rank in shapes.items()}
         receives = {rank: scratch(sum(of_rank), device=self._device) for rank, of_rank in sizes.items()}
         self._backend.shift([(rank, torch.cat(of_rank)) for rank, of_rank in rows.items()], [*receives.items()])
@@ -309,7 +325,7 @@ class UpdateBuilder:
 
 
 def _joined(whole: Whole, parts: Sequence[Rows], device: torch.device) -> Iterator[torch.Tensor]:
-    """Yield a new float32 tensor in a weight's shape for each row that all its pieces have in `parts`."""
+    """Assemble a weight's pieces: yield its gradient, values and each state as a new float32 tensor in its shape."""
     for of_row in zip(*parts, strict=True):
         flat = torch.cat([part.to(device, torch.float32) for part in of_row])
         if len(whole.spans) == 1:
@@ -323,10 +339,11 @@ def _joined(whole: Whole, parts: Sequence[Rows], device: torch.device) -> Iterat
 
 
 def _divided(whole: Whole, pieces: Sequence[Piece], tensors: Tensors) -> list[Rows]:
-    """Return for each piece of a weight its elements of each tensor."""
+    """Split a weight's values and state into its pieces again; the inverse of `_joined`."""
     by_span = [[view.reshape(-1) for view in _views_of_spans(whole, tensor)] for tensor in tensors.values()]
     return [[spans[piece.span][piece.in_span] for spans in by_span] for piece in pieces]
 
 
 def _views_of_spans(whole: Whole, tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Return the views of a whole weight's tensor that its tensor-parallel shards cover; itself if it has none."""
     return [tensor if part is None else part.view_in(tensor) for _, part in whole.spans]

@@ -3,7 +3,7 @@
 The vote is a sum of integers, which also shows the norm of the gradients, and any damage.
 
 Gradients are counted by micro-batch and by layer, as several workers may share a micro-batch's layers. Every
-micro-batch has slots for the bits of its loss, for the number of its targets that count, and for the bits of their
+micro-batch has entries for the bits of its loss, for the number of its targets that count, and for the bits of their
 weight. Exactly one worker fills them, so the sum over all workers is that worker's value, bit for bit, in any order of
 addition.
 """
@@ -156,7 +156,6 @@ class _Sections:
     """The int64 values of a vote, zeros by default, with a view of each section."""
 
     def __init__(self, size: VoteSize, values: np.ndarray | None = None) -> None:
-        """Split the flat buffer of a step's all-reduce, or new zeros, into its fields; five are per micro-batch."""
         lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
         lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
         lengths += [size.num_row_words, size.num_experts, size.num_micro_batches * size.num_auxiliary_losses]
@@ -181,10 +180,7 @@ class _Sections:
 
 
 def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
-    """Encode this worker's losses, counts and checksums of a step as int64 values, to be all-reduced.
-
-    An overflow of the sum wraps around, which is right for bit patterns.
-    """
+    """Encode this worker's losses, counts and checksums as int64 values, whose sum wraps around on overflow."""
     sections = _Sections(size)
     ids = np.fromiter(ballot.losses, np.int64, len(ballot.losses))
     counts = [ballot.counts[micro_batch] for micro_batch in ballot.losses]
@@ -195,8 +191,8 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     if size.num_auxiliary_losses and counts:
         sums = np.array([np.asarray(count.auxiliary_sums) for count in counts])
         sections.auxiliary_bits.reshape(size.num_micro_batches, -1)[ids] = sums.view(np.int64)
-    rows = [(micro_batch, *span) for micro_batch, spans in ballot.gradient_spans.items() for span in spans]
-    span_ids, starts, stops = np.array(rows, np.int64).reshape(-1, 3).T
+    all_spans = [(micro_batch, *span) for micro_batch, spans in ballot.gradient_spans.items() for span in spans]
+    span_ids, starts, stops = np.array(all_spans, np.int64).reshape(-1, 3).T
     np.add.at(sections.layers_by_micro_batch, span_ids, stops - starts)
     # Count the spans that cover each layer: +1 where one starts, -1 where it stops, then a running sum.
     edges = np.bincount(starts, minlength=size.num_layers + 1) - np.bincount(stops, minlength=size.num_layers + 1)

@@ -230,10 +230,7 @@ def _raise_clocks(request: Request) -> tuple[list[int], float]:
 
 
 def _lower_clocks(request: Request, clocks: Sequence[int], target_s: float) -> list[int]:
-    """Return the lowest clocks found at which a step takes no longer than tolerated.
-
-    Members with the largest savings are tried first.
-    """
+    """Return the lowest clocks found that keep the step within its tolerance; the largest savings are tried first."""
     goal_s = request.step_time_s(clocks) * (1 + EPSILON + request.tolerance)
     lowest = [device.fixed_mhz or _lowest_clock(request, device, target_s) for device in request.devices]
     if request.step_time_s(lowest) <= goal_s:
@@ -265,10 +262,7 @@ def _lower_clocks(request: Request, clocks: Sequence[int], target_s: float) -> l
 
 
 def _lowest_clock(request: Request, device: Device, deadline_s: float) -> int:
-    """Return the lowest clock at which a device finishes by the deadline; there must be such a clock.
-
-    A lower clock always saves energy.
-    """
+    """Return the lowest, and so most frugal, clock at which a device meets the deadline; there must be one."""
     limit_s = deadline_s * (1 + EPSILON)
     lowest = bisect_left(request.range_mhz, True, key=lambda mhz: request.busy_s(device, mhz) <= limit_s)
     return request.range_mhz[lowest]
@@ -279,15 +273,15 @@ def _describe_clocks(
 ) -> str:
     """Say which clocks were raised or lowered, and the modelled effect; `before` and `after` are (seconds, joules)."""
     nominal_mhz = request.nominal_mhz
-    rows = [(clock, device.count) for clock, device in zip(mhz, request.devices, strict=True) if device.count]
+    clock_counts = [(clock, device.count) for clock, device in zip(mhz, request.devices, strict=True) if device.count]
     moved = {
-        "raised": [row for row in rows if row[0] > nominal_mhz],
-        "lowered": [row for row in rows if row[0] < nominal_mhz],
+        "raised": [pair for pair in clock_counts if pair[0] > nominal_mhz],
+        "lowered": [pair for pair in clock_counts if pair[0] < nominal_mhz],
     }
     parts = [
-        f"{sum(count for _, count in moved_rows)} {word} to {min_to_max([clock for clock, _ in moved_rows])} MHz"
-        for word, moved_rows in moved.items()
-        if moved_rows
+        f"{sum(count for _, count in pairs)} {word} to {min_to_max([clock for clock, _ in pairs])} MHz"
+        for word, pairs in moved.items()
+        if pairs
     ]
     if num_fixed := sum(device.fixed_mhz is not None for device in request.devices):
         parts.append(f"{num_fixed} at clocks of their own")

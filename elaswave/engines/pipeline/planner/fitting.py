@@ -53,6 +53,7 @@ class Need(NamedTuple):
     update: int
 
     def excess(self, room: Room) -> int:
+        """Return by how many bytes this need exceeds the available memory; negative if it fits."""
         return self.resident + max(self.passes - room.passes, self.update - room.update)
 
 
@@ -82,8 +83,8 @@ def needs_of(config: Config, profile: Profile, sizes: DeviceSizes, plan: Plan) -
         shard = layout.size(member)
         resident = held[member] * (sizes.weight_bytes + sizes.sum_bytes) + shard * sizes.state_bytes
         resident += sum(sizes.layers[layer].buffers for layer in layers)
-        rows = sizes.whole_rows + bool(shared[member])  # without a replica, the sums are the gradient
-        stepping = shard * rows * FLOAT_BYTES * bool(sizes.state_bytes)
+        num_buffers = sizes.whole_rows + bool(shared[member])  # without a replica, the sums are the gradient
+        stepping = shard * num_buffers * FLOAT_BYTES * bool(sizes.state_bytes)
         gathering = shared[member] * sizes.gathers_there + shard * (sizes.weight_bytes < FLOAT_BYTES)
         update = max(stepping, gathering * sizes.weight_bytes)
         needs.append(Need(resident, passes.get(member - plan.rank_in_group(member), 0), update))
@@ -108,11 +109,11 @@ def _passes_by_member(config: Config, profile: Profile, layers: Sequence[LayerPe
 
 
 def peak_of_passes(layers: Sequence[LayerPeaks], ops: Sequence[Op]) -> int:
-    """Follow a worker's operations, and return the most bytes that their layers take at once."""
+    """Replay a worker's operations, and return the peak bytes of their activations and scratch memory."""
 
     @cache
     def effect(kind: str, start: int, stop: int) -> tuple[int, int]:
-        """Return by how much an operation raises the memory at most, and in the end."""
+        """Return by how much an operation raises the memory at its peak, and by how much it changes it."""
         most = now = 0
         for layer in layers[start:stop] if kind == "F" else reversed(layers[start:stop]):
             kept = layer.kept if start else min(layer.kept, layer.saved)  # a first stage postpones no product
@@ -172,7 +173,7 @@ def best_fit(
 
 
 def _layer_bytes(profile: Profile, sizes: DeviceSizes) -> tuple[int, ...]:
-    """Return a measure of each layer to which a stage's need is roughly proportional."""
+    """Return each layer's bytes of weights, sums, buffers and activations, as a rough measure for cutting."""
     layer_bytes = [layer.buffers + layer.saved for layer in sizes.layers]
     for unit, users in enumerate(profile.users):
         is_at_first_position = not profile.weight_shards or profile.weight_shards[unit][1] == 0
@@ -182,9 +183,9 @@ def _layer_bytes(profile: Profile, sizes: DeviceSizes) -> tuple[int, ...]:
 
 
 def _tightened(limit: MemoryLimit, fit: Fit) -> MemoryLimit:
-    """Return limits that rule out the stages which lack memory.
+    """Return the limits with that of each overfull stage lowered by the share of memory that it lacks.
 
-    They shrink by the share that is lacking. A part of each need is fixed, so that rules out no stage that would fit.
+    A part of each need is fixed, so that rules out no stage that would fit.
     """
     plan = fit.plan
     stage_limits = dict(limit.stage_limits)

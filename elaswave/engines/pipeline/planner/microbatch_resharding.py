@@ -137,10 +137,7 @@ def team_size(team: ByStage) -> int:
 
 
 def team_shares(num_micro_batches: int, times_per_micro_batch: Sequence[float]) -> tuple[int, ...]:
-    """Return how many micro-batches each pipeline (team) gets, so that the last one finishes as early as possible.
-
-    On ties, lower indices come first.
-    """
+    """Return how many micro-batches each pipeline (team) gets, so that the last finishes soonest; ties go by index."""
     shares = [0] * len(times_per_micro_batch)
     queue = [(micro_batch_time, team) for team, micro_batch_time in enumerate(times_per_micro_batch)]
     heapq.heapify(queue)
@@ -216,11 +213,11 @@ def remaining_tasks(
         missing_ranges[micro_batch] = ranges
     works = [sum(pass_costs(0, num_layers, ranges, cost_below)) for ranges in missing_ranges.values()]
     teams = assign_to_teams(works, [len(team_paths) for team_paths in paths])
-    rows: list[list[tuple[int, StagePath, Ranges]]] = [[] for _ in plan.teams]
+    jobs_by_team: list[list[tuple[int, StagePath, Ranges]]] = [[] for _ in plan.teams]
     for (micro_batch, ranges), team in zip(missing_ranges.items(), teams, strict=True):
-        rows[team].append((micro_batch, paths[team][len(rows[team]) % len(paths[team])], ranges))
+        jobs_by_team[team].append((micro_batch, paths[team][len(jobs_by_team[team]) % len(paths[team])], ranges))
     stages = plan.stages_by_team()
-    tasks = [task for team, team_rows in enumerate(rows) for task in assign(team_rows, stages[team], costs, speeds)]
+    tasks = [task for team, jobs in enumerate(jobs_by_team) for task in assign(jobs, stages[team], costs, speeds)]
     return tuple(sorted(tasks, key=lambda task: task.micro_batch))
 
 
@@ -300,7 +297,6 @@ class _StageQueue:
     """Members of a stage; those of equal speed share a heap, ordered by their load."""
 
     def __init__(self, speeds: Mapping[int, float]) -> None:
-        """Put a pipeline stage's workers into one heap for each speed, to find which gets the next micro-batch."""
         self._heaps: dict[float, list[tuple[float, int]]] = {}  # by speed: (time of its work so far, member)
         for member, speed in sorted(speeds.items()):  # a sorted list is a heap
             self._heaps.setdefault(speed, []).append((0.0, member))

@@ -65,7 +65,7 @@ class MemoryLimit:
 
 
 def places_of(sizes: Sequence[float]) -> list[StagePlace]:
-    """Return the place of each stage in a team with so many members at each."""
+    """Return each stage's key in `MemoryLimit.stage_limits`, given the number of members at each stage of a team."""
     staffed = tuple(filter(None, sizes))
     return [(staffed, number) for number in accumulate(map(bool, sizes))]
 
@@ -233,6 +233,7 @@ def fluid_cuts(
     bounds as far as possible, so that bounds within one layer never cross.
     """
     low, num_high = fractions(costs, capacities, num_micro_batches)
+    # A micro-batch gets a bound's ceiling if its rank in bit-reversed order is below that bound's `num_high`.
     cut_by_level: dict[int, tuple[int, ...]] = {}  # a cut depends only on how many thresholds its rank has reached
     thresholds = sorted(set(num_high.tolist()))
     cuts = []

@@ -40,9 +40,7 @@ class Segments:
 class ScheduleLimits:
     """Limits that a schedule sets."""
 
-    waiting: (
-        Sequence[int] | None
-    )  # segments per member that may wait for their `I`; None: no limit, but all forwards first
+    waiting: Sequence[int] | None  # segments per member that may await their `I`; None: all forwards come first
     held: Sequence[int] | None  # likewise, for their `W`
     split: bool  # `W` may be postponed
     in_order: bool  # a member starts its forwards strictly in order, even if a later one is ready earlier
@@ -197,10 +195,7 @@ def plan_timetable(
 def step_time_function(
     timetable: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
 ) -> Callable[[Sequence[float]], float]:
-    """Return a function from the members' slowdowns to the end of a step, which is its longest path.
-
-    `message` is the time that it takes to send a result.
-    """
+    """Return a function from the members' slowdowns to a step's duration; `message` is the time of one send."""
     ends = _ends_function(timetable, tasks, costs, message)
     return lambda slowdowns: max(ends(slowdowns), default=0.0)
 
@@ -212,16 +207,18 @@ def _ends_function(
     cost_below = prefix_sums(costs)
     missing = {task.micro_batch: task.missing for task in tasks}
     position: dict[OpKey, int] = {}
-    rows: list[tuple[int, float, int | None]] = []  # member, work, and the position of the operation that it waits for
+    entries: list[
+        tuple[int, float, int | None]
+    ] = []  # member, work, and the position of the operation that it waits for
     for member, op in timetable.order:
         work = pass_costs(op.start, op.stop, missing[op.micro_batch], cost_below)[KINDS.index(op.kind)]
-        position[op.kind, op.micro_batch, op.segment] = len(rows)
-        rows.append((member, work, position.get(_sender_of(op))))
+        position[op.kind, op.micro_batch, op.segment] = len(entries)
+        entries.append((member, work, position.get(_sender_of(op))))
 
     def all_ends(slowdowns: Sequence[float]) -> list[float]:
         free_at = [0.0] * len(timetable.busy)
         ends = list[float]()
-        for member, work, sender in rows:
+        for member, work, sender in entries:
             begin = free_at[member] if sender is None else max(free_at[member], ends[sender] + message)
             free_at[member] = begin + work * slowdowns[member]
             ends.append(free_at[member])

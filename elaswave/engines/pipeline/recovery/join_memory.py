@@ -6,7 +6,8 @@ machine is checked: the members on others hand state over, and so need about as 
 A join needs as much as the larger job, and the members' old shards and snapshots besides. For activations, a new worker
 is expected to need what the members in its container take beyond the estimate.
 
-A standby has the room that its agent keeps for it, and allocates its pages while it waits.
+*Room* is free host memory beyond a reserve. A standby has the room that its agent keeps for it. While it waits, it
+faults in the pages of its *stock*: a pool from which its large tensors are cut, so that its first step is fast.
 """
 
 import os
@@ -38,7 +39,7 @@ from elaswave.run.telling import tell_warning
 from elaswave.state.zero.schema import UpdateRule
 
 CHECK_S = 2.0  # between two tries to find room
-PIECE_BYTES = 8 * HUGE_PAGE_BYTES  # of a standby's stock, between two looks at the free memory
+PIECE_BYTES = 8 * HUGE_PAGE_BYTES  # of the stock, faulted in between two checks of the free memory
 
 
 def await_room(member: Member, client: NodeClient, layers: Layers, rule: UpdateRule) -> None:
@@ -76,33 +77,34 @@ def stock_up(member: Member, client: NodeClient, layers: Layers, rule: UpdateRul
 
 
 def _keep_stock(member: Member, client: NodeClient, footprint: Footprint) -> None:
-    """Fill the stock after the job's first step, so as not to delay that, and keep it while memory is plentiful.
+    """Fault in the standby's memory pool chunk by chunk until it gets a rank; free it if memory runs short.
 
-    It is given up long before the agent would end the standby for its size.
+    This begins after the job's first step, so as not to delay that. The pool is given up long before the agent would
+    end the standby for its size.
     """
     gauge = host_memory.MemoryGauge()
-    pieces = None  # those without pages yet; None until the size is known
+    chunks = None  # those without pages yet; None until the size is known
     while client.local_rank is None:
         room = room_in(gauge.pools(), are_workers_measured=False)
         if room.spare_bytes < 0:
             STOCK.close()
             return
-        if pieces is None and client.preview and (view := client.preview.view):
-            pieces = _open_stock(member, footprint, view, room.spare_bytes)
-            if not pieces:
+        if chunks is None and client.preview and (view := client.preview.view):
+            chunks = _open_stock(member, footprint, view, room.spare_bytes)
+            if not chunks:
                 return
-        elif pieces is None and has_begun(member.run_folder):
+        elif chunks is None and has_begun(member.run_folder):
             client.request_preview()
-        if pieces:
-            prefault(pieces.pop())
+        if chunks:
+            prefault(chunks.pop())
         else:
             time.sleep(room.next_check_s)
 
 
 def _open_stock(member: Member, footprint: Footprint, view: View, room_bytes: int) -> list[torch.Tensor]:
-    """Open a stock for the largest member of a view, and return its pieces, the first one last.
+    """Reserve a memory pool as large as any member of `view` needs; return its chunks to fault in, for `pop`.
 
-    There is none for a job's only worker, whose state nobody could restore, or if it would take half of the room.
+    There is none for a job's only worker, whose state nobody could restore, or if it would take half of `room_bytes`.
     """
     if len(view.members) < 2 or not complete_groups(view, member.config.parallelism.degrees):
         return []
@@ -171,6 +173,6 @@ def _planned_memory(member: Member, footprint: Footprint, view: View) -> dict[st
 
 
 def _unplanned_bytes(neighbours: Sequence[ViewMember], planned: Mapping[str, WorkerMemory]) -> int:
-    """Return by how much a new worker will grow beyond its planned memory, as by activations, if it is like these."""
+    """Estimate a new worker's growth beyond its plan, as by activations, from that of the `neighbours` on its host."""
     surpluses = [host_memory.resident_bytes(peer.pid) - sum(planned[peer.worker_id]) for peer in neighbours]
     return max(0, int(mean(surpluses or [0])) - host_memory.resident_bytes(os.getpid()))

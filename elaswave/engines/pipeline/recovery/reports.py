@@ -118,11 +118,11 @@ def load_buffers(layers: Layers, group: Group, folder: Path) -> bool:
 
 @torch.no_grad()
 def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: int, *, keeps: bool = False) -> None:
-    """Overwrite tensors that differ between members with those of `source`, unless this one `keeps`. Collective."""
+    """Broadcast from `source` the tensors that differ between members; `keeps` leaves the local ones. Collective."""
     if group.size == 1 or not tensors:
         return
-    rows = gather_rows(group, [signed(int(digest_of_tensor(tensor), 16)) for tensor in tensors])
-    for tensor, digests in zip(tensors, zip(*rows, strict=True), strict=True):
+    by_member = gather_rows(group, [signed(int(digest_of_tensor(tensor), 16)) for tensor in tensors])
+    for tensor, digests in zip(tensors, zip(*by_member, strict=True), strict=True):
         if len(set(digests)) == 1:
             continue
         data = bytes_of(tensor).clone()
@@ -197,37 +197,38 @@ class Reporter:
 
     def gather(self, layout_number: int, damaged: set[ShardOffer]) -> RecoveryReports:
         """All-gather which shards and gradients each worker has, without the `damaged` shards, for a recovery."""
-        rows: list[dict[str, Any]] = gather_json(self._member.world(), self._own_report(layout_number, damaged))
-        self._data.open_tasks(max(row["tasks"] for row in rows))
-        self._member.set_begun(self._member.has_committed_step or any(row["began"] for row in rows))
-        self._share_position([row["place"] for row in rows])
-        self._share_schedules([row.get("scheduled", 0) for row in rows])
-        self._planner.governor.set_supported_clocks([row["clocks"] for row in rows])
-        self._rechecks.rulings_reports = [row["checks"] for row in rows]
-        check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
-        if denormals := next((row["same"][DENORMALS_KEY] for row in rows if DENORMALS_KEY in row["same"]), None):
+        reports: list[dict[str, Any]] = gather_json(self._member.world(), self._own_report(layout_number, damaged))
+        self._data.open_tasks(max(report["tasks"] for report in reports))
+        self._member.set_begun(self._member.has_committed_step or any(report["began"] for report in reports))
+        self._share_position([report["place"] for report in reports])
+        self._share_schedules([report.get("scheduled", 0) for report in reports])
+        self._planner.governor.set_supported_clocks([report["clocks"] for report in reports])
+        self._rechecks.rulings_reports = [report["checks"] for report in reports]
+        check_agreement([report["rank"] for report in reports], [report["same"] for report in reports])
+        if denormals := next(
+            (report["same"][DENORMALS_KEY] for report in reports if DENORMALS_KEY in report["same"]), None
+        ):
             choose_denormals(self._member, Denormals(denormals))
         return RecoveryReports(
-            offers={row["worker_id"]: [ShardOffer(**values) for values in row["offers"]] for row in rows},
+            offers={report["worker_id"]: [ShardOffer(**values) for values in report["offers"]] for report in reports},
             layouts={
                 int(number): tuple((tuple(units), tuple(members)) for units, members in buckets)
-                for row in rows
-                for number, buckets in row["layouts"].items()
+                for report in reports
+                for number, buckets in report["layouts"].items()
             },
-            state_digests={int(version): total for row in rows for version, total in row["totals"].items()},
-            scalars={int(version): values for row in rows for version, values in row["scalars"].items()},
-            computed_work=tuple(map(_computed_work_in, rows)),
-            damaged=tuple(text for row in rows for text in row["damaged"]),
-            buffer_reports=tuple(BufferReport(*row["given"]) for row in rows),
-            trial_digests={row["worker_id"]: row["trial"] for row in rows},
-            num_intact=sum(row["is_intact"] for row in rows),
+            state_digests={int(version): total for report in reports for version, total in report["totals"].items()},
+            scalars={int(version): values for report in reports for version, values in report["scalars"].items()},
+            computed_work=tuple(map(_computed_work_in, reports)),
+            damaged=tuple(text for report in reports for text in report["damaged"]),
+            buffer_reports=tuple(BufferReport(*report["given"]) for report in reports),
+            trial_digests={report["worker_id"]: report["trial"] for report in reports},
+            num_intact=sum(report["is_intact"] for report in reports),
         )
 
     def _share_position(self, positions: Sequence[Sequence[Any]]) -> None:
-        """Give newcomers the job's first data position, and a new job the seed of its lowest rank's script.
+        """Agree on where the job's data begins: newcomers adopt that, and a new job takes its lowest rank's seed.
 
-        `positions` has for each member the step and the seed of its sample schedule's origin, and the seed of its
-        script.
+        `positions` has for each member the step and seed of its sample schedule's origin, and the seed of its script.
         """
         sample_schedule = self._data.sample_schedule
         origins = [(step, seed) for step, seed, _ in positions]
@@ -346,19 +347,19 @@ class Reporter:
 
     @cached_property
     def _trial_digest(self) -> int:
-        """The result of a trial of the optimizer here; a holder can repeat an owner's step if theirs are equal."""
+        """The digest of a test step of the optimizer here; equal on workers that round alike."""
         rule = self._optimizer.rule
         return trial_digest(rule, stepping_device(rule, self._gradients.device))
 
 
-def _computed_work_in(row: Mapping[str, Any]) -> ComputedWork:
+def _computed_work_in(report: Mapping[str, Any]) -> ComputedWork:
     """Decode from a member's `_own_report` what it has computed of the interrupted step."""
-    spans_by_micro_batch = {int(micro_batch): tuple(map(tuple, spans)) for micro_batch, spans in row["done"].items()}
+    spans_by_micro_batch = {int(micro_batch): tuple(map(tuple, spans)) for micro_batch, spans in report["done"].items()}
     return ComputedWork(
-        step=row["step"],
+        step=report["step"],
         gradient_spans=spans_by_micro_batch,
-        computed_passes=passes_from_json(row["spent"]),
-        scales=Scales.from_scalars(row["scales"]),
+        computed_passes=passes_from_json(report["spent"]),
+        scales=Scales.from_scalars(report["scales"]),
     )
 
 
@@ -416,10 +417,10 @@ def roll_forward(member: Member, weights: Weights, state: ShardedState) -> set[S
     """
     kept = {str(shards.layout_number): shards for shards in state.kept_shards()}
     known = {number: [shards.decided, shards.vetoes()] for number, shards in kept.items()}
-    rows = gather_json(member.world(), known)
+    reports = gather_json(member.world(), known)
     damaged = set[ShardOffer]()
     for number, shards in kept.items():
-        decided, vetoes = zip(*(row[number] for row in rows if number in row), strict=True)
+        decided, vetoes = zip(*(report[number] for report in reports if number in report), strict=True)
         shards.is_vetoed = any(vetoes)
         newest = 0 if shards.is_vetoed else max(decided)
         damaged.update(shards.roll_forward(newest, weights, member.config.snapshot))

@@ -63,7 +63,7 @@ class Restored:
 
 
 class UnitReport(NamedTuple):
-    """The units whose weights a worker lacks, and those that have moved away from it with their sums set aside."""
+    """The units whose weights a worker lacks, and those that it no longer holds but has gradient sums of."""
 
     lacking: list[int]
     set_aside: list[int]
@@ -104,7 +104,7 @@ class Restorer:
         # 1. Agree on the version. All below follows from it and the plan, so members needn't compare their results.
         new_number = self._state.next_number(self._member.entered_epoch)
         reports, origin, weight_digests = chooser.choose(new_number, is_intact)
-        # 2. Make room for it beside the old layout, which another failure goes back to.
+        # 2. Allocate its shards beside the old layout, which another failure goes back to.
         if origin.filled is not None:
             shards = origin.filled
         elif self._keeps_layout(reports, origin):
@@ -139,7 +139,7 @@ class Restorer:
         units = [bucket.units for bucket in self._plan.buckets if index in bucket.members]
         self._held.hold(self._plan.layers[index], units, origin.version)
         weight_bytes, set_aside = self._fetch_weights(origin)
-        # 5. The optimizer's state is first needed for the update, so it migrates behind the passes.
+        # 5. The optimizer's state is first needed for the update, so it migrates during the passes.
         assert origin.announced_digest is not None
         return Restored(
             shards=shards,
@@ -191,9 +191,9 @@ class Restorer:
         bounds = weights.table.unit_bounds
         lacking = weights.missing_units(origin.version)
         reports = gather_json(self._member.world(), UnitReport(lacking, sorted(self._gradients.set_aside)))
-        rows = {worker_id: UnitReport(*row) for worker_id, row in zip(self._plan.worker_ids, reports, strict=True)}
-        set_aside = {worker_id: row.set_aside for worker_id, row in rows.items()}
-        wanted = {worker_id: join(sorted(bounds[unit] for unit in row.lacking)) for worker_id, row in rows.items()}
+        by_worker = {worker_id: UnitReport(*row) for worker_id, row in zip(self._plan.worker_ids, reports, strict=True)}
+        set_aside = {worker_id: row.set_aside for worker_id, row in by_worker.items()}
+        wanted = {worker_id: join(sorted(bounds[unit] for unit in row.lacking)) for worker_id, row in by_worker.items()}
         if not any(wanted.values()):
             return 0, set_aside
         own_ranges = wanted[self._member.client.worker_id]
@@ -237,7 +237,7 @@ class Restorer:
         )
 
     def _remap_shards(self, shards: LocalShards, origin: Origin) -> Remap:
-        """Prepare the transfer of optimizer state from the old shards to the new; who keeps its shard only sends."""
+        """Prepare the transfer of optimizer state from the old shards to the new; a kept shard is only a source."""
         move = origin.layout, shards.layout, origin.holders, self._plan.worker_ids
         if shards is origin.source:
             plan, target = diff(*move), NO_TARGET
@@ -257,7 +257,7 @@ def _inexact_placements(shards: LocalShards, trial_digests: Mapping[str, int]) -
 
 
 def _unfilled_memory(shards: LocalShards, origin: Origin, kept_snapshots: Placements) -> list[torch.Tensor]:
-    """Return the buffers that the migration fills here; none with a device, for which they are pinned at once."""
+    """Return the host buffers that the migration will fill, to fault in their pages; pinned ones need none of that."""
     if shards is origin.source or shards.optimizer.device != CPU:
         return []
     if origin.filled is not None:  # only a job's sole worker can put its snapshot off, as nobody sends it one

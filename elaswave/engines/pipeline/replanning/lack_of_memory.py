@@ -29,7 +29,7 @@ class Computing(Protocol):
 def surviving_lack_of_memory[Engine: Computing, **Arguments, Result](
     method: Callable[Concatenate[Engine, Arguments], Result],
 ) -> Callable[Concatenate[Engine, Arguments], Result]:
-    """Let a method of the engine end as `interrupt_for_memory` says."""
+    """Decorate a method of the engine, so that running out of memory in it starts a recovery."""
 
     @wraps(method)
     def survive(engine: Engine, /, *arguments: Arguments.args, **options: Arguments.kwargs) -> Result:

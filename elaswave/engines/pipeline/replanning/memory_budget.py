@@ -1,4 +1,4 @@
-"""What the members know of their devices' memory, so that all make the same plan, and only one that fits.
+"""Tracks each member's *room*, the device memory that a plan may fill, so that all make the same plan, and it fits.
 
 Measurements travel with the commits of a few steps, as a failed worker can't tell its own. A recovery compares them,
 and adds each member's room. If memory runs out all the same, the members repeat the step: a plan that has worked gets
@@ -60,7 +60,7 @@ class MemoryBudget:
         self._proven_workers = 0  # that have computed the last committed step
         self._remedy: int = Remedy.NONE
         self._too_few = 0  # with so many computing workers, memory has run out despite all remedies
-        self._own_lack: tuple[int, int] = 0, 0  # the two that this worker will ask for in the next recovery
+        self._own_lack: tuple[int, int] = 0, 0  # the `_remedy` and `_too_few` to ask for in the next recovery
         self._usable = device.usable_memory(self._device)  # when the room was measured
         self._own_room = Room(self._usable, self._usable)
         self._proven = EMPTY_PLAN  # that of the last commit
@@ -69,6 +69,7 @@ class MemoryBudget:
         self._beyond_update = 0  # the most that any update was seen to add beyond its estimate
 
     def begin_plan(self) -> None:
+        """Start to measure anew, from the first step of a new plan."""
         self._steps = self._in_passes = 0
         self._meter.begin(is_on=True)
 
@@ -101,22 +102,22 @@ class MemoryBudget:
     # -- with a commit -----------------------------------------------------------------------------------------
 
     def report(self, member: Member, plan: Plan) -> Report:
-        """Return this worker's room, and the peaks that are new to the others; nothing unless the step was measured."""
+        """Measure this worker's room; return it with the layers' new peaks, or nothing in an unmeasured step."""
         if not self._meter.is_on:
             return []
         in_use, in_passes, in_update = self._meter.end_step()
         by_nccl = member.collective_backend.expects_nccl()
         known = self._sizes.layers
-        news = [
+        new_peaks = [
             [layer, *peaks] for layer, peaks in self._meter.layers.items() if known[layer].merged(peaks) != known[layer]
         ]
-        need = self._needs(plan, _with_news(self._sizes, by_nccl, news))[member.index]
+        need = self._needs(plan, _with_peaks(self._sizes, by_nccl, new_peaks))[member.index]
         self._in_passes = max(self._in_passes, in_passes)
         self._beyond_update = max(self._beyond_update, in_update - need.update)
         self._usable = device.usable_memory(self._device)
-        for_plan = self._usable - (in_use - need.resident)
+        for_plan = self._usable - (in_use - need.resident)  # without what libraries and the script have taken
         self._own_room = Room(for_plan - max(0, self._in_passes - need.passes), for_plan - self._beyond_update)
-        return [[*self._own_room], [by_nccl], *news]
+        return [[*self._own_room], [by_nccl], *new_peaks]
 
     def learn(self, plan: Plan, reports: Sequence[Report]) -> None:
         """Take in the members' reports of a committed step, and say whether the next one is measured."""
@@ -128,16 +129,17 @@ class MemoryBudget:
             return
         for worker_id, report in zip(plan.worker_ids, reports, strict=True):
             if report:
-                room, (by_nccl,), *news = report
+                room, (by_nccl,), *new_peaks = report
                 self._rooms[worker_id] = Room(*room)
-                self._sizes = _with_news(self._sizes, by_nccl, news)
+                self._sizes = _with_peaks(self._sizes, by_nccl, new_peaks)
         self._steps += 1
         self._meter.begin(is_on=(self._steps + 1).bit_count() == 1 or self._steps % MEASURE_EVERY == 0)
 
     # -- in a recovery -----------------------------------------------------------------------------------------
 
     def note_lack(self, plan: Plan, index: int) -> None:
-        """Note that memory has run out under a plan, in which this worker is the member `index`."""
+        """Note that member `index`, this worker, has run out of memory under a plan, and choose the next `Remedy`."""
+        # Only a plan that has committed a step gets another try as it is.
         remedy = max(self._remedy + 1, Remedy.SAME_PLAN if plan.layers == self._proven.layers else Remedy.LESS_ROOM)
         self._own_lack = remedy, plan.num_computing * (remedy >= Remedy.MORE_WORKERS)
         if remedy == Remedy.LESS_ROOM and self._is_measured:
@@ -146,7 +148,7 @@ class MemoryBudget:
             self._own_room = self._own_room.at_most(less)
 
     def version(self) -> list[int]:
-        """Return what this worker tells the others in a recovery; with a device, its room and a hash of the peaks."""
+        """Return this worker's input to `share`: its remedy and, with a device, its room and a hash of the peaks."""
         if not self._is_measured:
             return [*self._own_lack]
         peaks = hash((self._sizes.layers, self._sizes.gathers_there))  # of integers, so equal in all processes
@@ -156,7 +158,7 @@ class MemoryBudget:
         return [*self._own_lack, *room, self._proven.num_computing, self._proven_workers, peaks]
 
     def share(self, member: Member, rows: Sequence[Sequence[int]], sum_bytes: int) -> bool:
-        """Agree on all that plans depend on, by each member's `version`; return whether to plan again. Collective."""
+        """Merge all members' `version` lists into one view of memory; return whether to plan again. Collective."""
         remedies, too_few, *of_devices = zip(*rows, strict=True)
         self._remedy, self._too_few = self._own_lack = max(remedies), max(too_few)
         if not self._is_measured:
@@ -171,14 +173,14 @@ class MemoryBudget:
         if len(set(hashes)) > 1:  # a member is new, or has missed a commit
             own = [self._sizes.gathers_there, *([layer, *peaks] for layer, peaks in enumerate(self._sizes.layers))]
             is_first_with_them = hashes.index(hashes[world.rank]) == world.rank
-            for by_nccl, *news in filter(None, gather_json(world, own if is_first_with_them else None)):
-                self._sizes = _with_news(self._sizes, by_nccl, news)
+            for by_nccl, *new_peaks in filter(None, gather_json(world, own if is_first_with_them else None)):
+                self._sizes = _with_peaks(self._sizes, by_nccl, new_peaks)
         return True
 
 
-def _with_news(sizes: DeviceSizes, by_nccl: int, news: Sequence[Sequence[int]]) -> DeviceSizes:
-    """Return the sizes with further measurements; their order doesn't matter."""
+def _with_peaks(sizes: DeviceSizes, by_nccl: int, new_peaks: Sequence[Sequence[int]]) -> DeviceSizes:
+    """Return the sizes merged with measured peaks, each as [layer, *peaks]; their order doesn't matter."""
     layers = [*sizes.layers]
-    for layer, *peaks in news:
+    for layer, *peaks in new_peaks:
         layers[layer] = layers[layer].merged(peaks)
     return replace(sizes, layers=tuple(layers), gathers_there=sizes.gathers_there or bool(by_nccl))

@@ -41,7 +41,6 @@ class OnlinePlanner(StragglerDetector):
     """Makes this worker's plans from the measured costs that all members agree on, and reports its own times."""
 
     def __init__(self, config: Config, governor: Governor) -> None:
-        """Set up the planning of the pipeline from measured layer times and worker speeds; there is no plan yet."""
         super().__init__(config)
         self.governor = governor
         self.present_plan = EMPTY_PLAN
@@ -74,6 +73,7 @@ class OnlinePlanner(StragglerDetector):
         return ({"memory": memory} if memory else {}) | ({"times": self._times(member, step)} if self.due(step) else {})
 
     def _times(self, member: Member, step: int) -> list[int]:
+        """Return this worker's timing report as integers: on standbys, then on messages, then on its layers."""
         held = self.present_plan.layers[member.index]
         layers = self._meters.timer.report_layers(
             held, self.costs, max(map(len, self.present_plan.layers)), self.governor.slowdown
@@ -81,7 +81,7 @@ class OnlinePlanner(StragglerDetector):
         return [*spares_report(member, step), *self._meters.timer.report_messages(), *layers]
 
     def learn(self, member: Member, step: int, measured: Sequence[Mapping[str, Any]]) -> None:
-        """Take in the `report` that each worker has sent with a commit, and announce a new plan."""
+        """Update the agreed costs and memory from each worker's `report` of a commit; announce the plan if it's new."""
         self._announcer.note_step(member, step, self.present_plan)
         self.standby = None
         self.budget.learn(self.present_plan, [of_worker.get("memory", []) for of_worker in measured])
@@ -130,7 +130,7 @@ class OnlinePlanner(StragglerDetector):
         return replace(self._layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
 
     def version(self) -> list[int]:
-        """Return numbers by which members find the newest costs, then the sums' width and those of the memory."""
+        """Return this worker's input to `share_newest`: the age of its costs, its sums' width, and its memory."""
         return [*super().version(), self._sum_bytes, self._memory, *self.budget.version()]
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
@@ -197,10 +197,7 @@ class OnlinePlanner(StragglerDetector):
     # -- clocks ------------------------------------------------------------------------------------------------
 
     def plan_clocks(self, plan: Plan, member: int) -> None:
-        """Note that clocks must be chosen for a plan in which this worker is `member`.
-
-        Choosing takes time, so `choose_clocks` does it once this worker computes again.
-        """
+        """Note that DVFS clocks are due for a plan; that takes time, so `choose_clocks` does it during the passes."""
         self._plan_without_clocks = plan, member
 
     def choose_clocks(self) -> None:

@@ -19,7 +19,6 @@ class Buckets:
     """The buckets that a worker holds, and the place of each unit and parameter in their flat buffers."""
 
     def __init__(self, table: ParameterTable, keys: Sequence[BucketKey]) -> None:
-        """Compute the offsets in each bucket's flat buffer; a key lists its units (layers or tied weights) in order."""
         self.parameter_table = table
         self.keys = tuple(keys)
         self.units = tuple(sorted(unit for key in keys for unit in key))

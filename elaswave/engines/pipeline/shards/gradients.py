@@ -48,10 +48,9 @@ IN_LOSS, IN_GRADIENT, IN_SUM = range(3)
 
 
 class StageGradients:
-    """Gradient sums per bucket."""
+    """This worker's accumulated gradients by bucket, and what the vote needs to know of the step's micro-batches."""
 
     def __init__(self, table: ParameterTable, numerics: Numerics) -> None:
-        """Prepare for the sums of a model's gradients, of which none is held yet."""
         self.device = CPU
         self._numerics = numerics
         self.losses: dict[int, float] = {}  # of micro-batches whose last layer is in the sums; see `Loss.to_nominal`
@@ -103,7 +102,7 @@ class StageGradients:
             self.sums[span.bucket].overwrite()[span.start : span.stop].copy_(part)
 
     def lend(self) -> Callable[[int], torch.Tensor | None]:
-        """Give up the sums after the vote, and return a function that lends float32 elements of their memory.
+        """Give up the sums after the vote, and return an allocator of float32 buffers in their memory.
 
         A failure before the step is decided then repeats all of this worker's micro-batches.
         """
@@ -111,6 +110,7 @@ class StageGradients:
         free = [accumulator.overwrite().view(torch.float32) for accumulator in self.sums.values()]
 
         def take(size: int) -> torch.Tensor | None:
+            """Cut the next aligned buffer of `size` elements from that memory; None if there is no such space."""
             for number, memory in enumerate(free):
                 if size <= len(memory):
                     free[number] = memory[-(-size // ALIGNED) * ALIGNED :]
@@ -120,7 +120,7 @@ class StageGradients:
         return take
 
     def take_back(self, unused: torch.Event) -> None:
-        """Use lent memory on a device for new sums after an event; only the first gradient has to wait for it."""
+        """Reclaim the memory from `lend`: zero it after the event `unused`, which only the first gradient waits for."""
         for accumulator in self.sums.values():
             accumulator.zero_after(unused)
 
@@ -148,9 +148,11 @@ class StageGradients:
         self.arriving_losses = {}
 
     def note_foreign_backward(self) -> None:
+        """Note that a script's hook or autograd function will see this step's gradients, which need true scale."""
         self.needs_true_size = True
 
     def note_not_finite(self, not_finite: NotFinite) -> None:
+        """Record a value that is not finite, unless an earlier cause is known: a loss, or a lower micro-batch."""
         if self.not_finite is None or not_finite[:2] < self.not_finite[:2]:
             self.not_finite = not_finite
 
@@ -227,6 +229,7 @@ class SummingSink(GradientSink):
             loads[target.index] = load if before is None else before.to(load.device, non_blocking=True) + load
 
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        """Add a linear layer's weight gradient, `rows.T @ columns`; skip the product if it needs no sum."""
         if parameter in self._targets:
             super().add_product(parameter, rows, columns)
 

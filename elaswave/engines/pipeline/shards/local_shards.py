@@ -142,16 +142,14 @@ class LocalShards:
         return digest(self.layout.ranges(shard), self.snapshots.copies[shard].state(version).tensors)
 
     def damaged_snapshots(self, version: int) -> list[int]:
-        """Return the shards whose snapshot here differs from the digest that its owner announced.
-
-        Snapshots of other versions are not checked.
-        """
+        """Return the shards whose snapshot of step `version` here differs from the digest that its owner announced."""
         if version not in self.digests:
             return []
         complete = {shard: copy for shard, copy in self.snapshots.copies.items() if version in copy.versions}
         return [shard for shard, copy in complete.items() if copy.take_digest(version) != self.digests[version][shard]]
 
     def _is_damaged(self, shard: int, version: int) -> bool:
+        """Return whether a shard's snapshot here differs from the digest that its owner announced, if one is known."""
         return version in self.digests and self.snapshot_digest(shard, version) != self.digests[version][shard]
 
     def is_complete(self, version: int) -> bool:
@@ -183,13 +181,14 @@ class LocalShards:
         return after
 
     def vetoes(self) -> bool:
-        """Return whether the open step must be repeated, also if this worker hasn't come to apply its update."""
+        """Return whether this worker's update is unusable, so that the open step must be repeated."""
+        # An update with more than a gradient carries weights, and with them any damage of the shard, to the holders.
         if self.update is None or len(self.update.rows) <= 1:
             return self.is_vetoed
         return self.digest(self.index, self.update.version - 1) != self.digests[self.update.version - 1][self.index]
 
     def send_state_to_inexact(self) -> None:
-        """Send the new version to the holders that can't compute it, and receive such versions. Collective."""
+        """Send the whole new shard to snapshot holders that round differently, and receive such shards. Collective."""
         placements = {(shard, holder) for shard, holders in enumerate(self.snapshots.holders) for holder in holders}
         self.snapshots.start_state(*self.optimizer.host_slot(), skipped=placements - self.inexact)
         self.snapshots.finish()
@@ -235,10 +234,10 @@ class LocalShards:
 
 def select_ranges(tensor: torch.Tensor, ranges: Sequence[Range]) -> torch.Tensor:
     """Return the elements of a flat tensor in `ranges`, concatenated; a view if there is a single range."""
-    pieces = [tensor[start:stop] for start, stop in ranges]
-    if len(pieces) == 1:
-        return pieces[0]
-    return torch.cat(pieces) if pieces else tensor[:0]
+    parts = [tensor[start:stop] for start, stop in ranges]
+    if len(parts) == 1:
+        return parts[0]
+    return torch.cat(parts) if parts else tensor[:0]
 
 
 def report_damaged(recorder: Recorder, shard: int, version: int, *, is_owner: bool) -> None:

@@ -100,7 +100,7 @@ class TaskQueue:
         self._submitted.clear()
 
     def cancel_unstarted(self) -> list[Task]:
-        """Cancel tasks that the thread has not started, last first, so that the order of tasks is kept."""
+        """Cancel the tasks that the thread has not started, and return them in their order."""
         left: list[Task] = []
         while self._submitted and self._submitted[-1][0].cancel():
             left.append(self._submitted.pop()[1])
@@ -154,10 +154,7 @@ class Migration:
         kept_snapshots: Placements = frozenset(),
         new_memory: Sequence[torch.Tensor] = (),
     ) -> None:
-        """Prepare, but don't start, the resharding of the optimizer state after step `version` into `shards`.
-
-        The transfer overlaps with the computation of the next step; `thread` does its local copies.
-        """
+        """Prepare, but don't start, resharding the state of step `version`; `thread` does the local copies."""
         self.weight_bytes = weight_bytes
         self.bytes_received = sum(remap.bytes_received for remap in (shard_remap, sums_remap) if remap is not None)
         self._new_shards = shards

@@ -26,7 +26,6 @@ class ShardedState:
     """
 
     def __init__(self, settings: Snapshot) -> None:
-        """Start without a shard of the optimizer state; `settings` configure the in-memory copies of other shards."""
         self.weight_digests: tuple[int, ...] = ()
         self._settings = settings
         self._current: LocalShards | None = None
@@ -54,10 +53,7 @@ class ShardedState:
         return [shards for shards in (self._current, self._previous) if shards is not None]
 
     def next_number(self, epoch: int) -> int:
-        """Return the id for a new shard layout in the membership epoch `epoch`.
-
-        It is the same on all members, and larger than all numbers before.
-        """
+        """Return the id of a new layout in the view `epoch`: the same on all members, and larger than all before."""
         before = max((shards.layout_number for shards in self.kept_shards()), default=0)
         return max(epoch << GENERATION_BITS, before + 1)
 
@@ -110,7 +106,7 @@ class ShardedState:
         return every > 0 and step % every == 0 and self.migration.state is MigrationState.VERIFIED
 
     def scrub(self, step: int, thread: Executor) -> None:
-        """Have a thread digest the snapshots of the committed `step` for the next vote, if they are checked."""
+        """Have a thread checksum the snapshots of the committed `step` for the next vote, if that check is due."""
         if self._is_scrubbed(step):
             for copy in self.shards.snapshots.copies.values():
                 copy.begin_digest(step, thread)

@@ -37,11 +37,8 @@ class TiedGradients:
     """The tied weights in one backward pass through the layers `start` to `stop`.
 
     Attributes:
-        uses: this segment's parameters that are tied, from the last layer to the first, each with its index in the
-        table.
-        received_sizes: by index, the number of elements of each part that comes from the next segment in one flat
-        float32
-            tensor.
+        uses: this segment's tied parameters, from the last layer to the first, each with its index in the table.
+        received_sizes: by index, the size of each part of the flat float32 tensor that the next segment sends.
     """
 
     def __init__(

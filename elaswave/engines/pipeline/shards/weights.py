@@ -34,10 +34,6 @@ class Weights:
     """Weights in the dtype of the computation; in a new layout they stay in their memory until the next version."""
 
     def __init__(self, table: ParameterTable, dtype: torch.dtype) -> None:
-        """Prepare for the weights of a model, of which none is held yet.
-
-        Weights are tracked in units: those of one layer, or one tied weight.
-        """
         self.table = table
         self.buckets = Buckets(table, ())
         self.dtype = dtype
@@ -121,7 +117,7 @@ class Weights:
         self.versions[unit] = version
 
     def overwrite(self, unit: int, parts: Iterable[tuple[int, torch.Tensor]]) -> None:
-        """Replace flat parts of a unit, each given with its global position, in a copy: the unit may be the shard's."""
+        """Write a script's changes, as (global offset, values), into a copy of a unit, as it may alias the shard."""
         self.await_arrival()
         bounds = self.table.unit_bounds[unit]
         values = self._aligned_memory(unit).copy_(self._units[unit])
@@ -135,9 +131,7 @@ class Weights:
     def begin_version(self, provided: Mapping[BucketKey, torch.Tensor] | None = None) -> None:
         """Invalidate all weights, and prepare each bucket's memory to be filled with those of the next step.
 
-        Buckets in `provided` use the given tensor as their memory.
-        Each unit (a layer's weights, or a tied weight) becomes a view of its bucket, unless it would be misaligned
-        there.
+        Buckets in `provided` use that tensor. Each unit becomes a view of its bucket, unless it is misaligned there.
         """
         self.await_arrival()
         self.versions = {}
@@ -182,7 +176,7 @@ class Weights:
         return self._allocate(skipped + stop - start, self.dtype)[skipped:]
 
     def _reuse_or_allocate(self, unused: list[torch.Tensor], num_elements: int) -> torch.Tensor:
-        """Take the smallest `unused` memory that has room for these elements, or allocate some with room to spare."""
+        """Take the smallest `unused` buffer that is large enough, or allocate one with space to grow."""
         fitting = [index for index, memory in enumerate(unused) if memory.numel() >= num_elements]
         if fitting:
             return unused.pop(min(fitting, key=lambda index: unused[index].numel()))
