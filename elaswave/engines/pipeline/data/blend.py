@@ -1,6 +1,6 @@
 """Blends data sets by weights. The source of a sample follows from its position in the training.
 
-The sources are the leaves of a Huffman tree, and each fork deals its positions evenly to its two sides. In any stretch
+The sources are the leaves of a Huffman tree, and each fork spreads its positions evenly over its sides. In any stretch
 of positions a fork is off by less than one, of which a source feels only its share. The weights on the way to the root
 grow like Fibonacci's numbers, so a source is off by less than 1 + 1 + 1/2 + 1/3 + 1/5 + ..., which is below 3.4.
 
@@ -29,12 +29,12 @@ class _Fork(NamedTuple):
     whole: int
 
     def left_of(self, positions: int) -> int:
-        """Return how many of the first positions go to the left."""
+        """Return how many of the first `positions` samples come from the left subtree, rounded to the nearest."""
         return (positions * self.share + self.whole // 2) // self.whole
 
 
 def _tree_of(weights: Sequence[Fraction]) -> _Fork | int:
-    """Join the two lightest sources or forks until one is left; the side with the earlier source is the left one."""
+    """Build the Huffman tree of the weights; at each fork, the side with the earlier source is the left one."""
     trees: list[tuple[Fraction, int, _Fork | int]] = [(weight, number, number) for number, weight in enumerate(weights)]
     heapq.heapify(trees)
     while len(trees) > 1:
@@ -46,14 +46,14 @@ def _tree_of(weights: Sequence[Fraction]) -> _Fork | int:
 
 
 class Shares:
-    """Deals the positions of a training to sources; each gets the part that its weight has of their sum."""
+    """Assigns each position in the training to a source, in proportion to the sources' weights."""
 
     def __init__(self, weights: Sequence[float]) -> None:
         self._num_sources = len(weights)
         self._tree = _tree_of(_exact(weights))
 
     def deal(self, position: int) -> tuple[int, int]:
-        """Return the source that gets a position, and how many earlier ones it has got."""
+        """Return the source of the sample at `position` in the training, and how many that source gave before."""
         node = self._tree
         while isinstance(node, _Fork):
             left = node.left_of(position)
@@ -100,7 +100,7 @@ class Blend:
         return [dataset.identity() for dataset in self.datasets]
 
     def identity(self) -> str:
-        """Return a digest of the sources, and of each one's weight against that of itself and all later ones."""
+        """Return a digest of the sources and their relative weights; scaling all weights alike doesn't change it."""
         weights = _exact(self.weights)
         rests = list(accumulate(reversed(weights)))[::-1]
         ratios = [(weight / rest).as_integer_ratio() for weight, rest in zip(weights, rests, strict=True)]

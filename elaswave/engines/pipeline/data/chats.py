@@ -53,7 +53,7 @@ def encode_chats(tokenizer_path: str, rows: Iterable[Row]) -> Iterator[tuple[np.
     backend = tokenizer.backend_tokenizer
     backend.no_truncation()
     backend.no_padding()
-    for batch in batches_of(_rendered(tokenizer, rows), lambda chat: len(chat[0])):
+    for batch in batches_of(_render_rows(tokenizer, rows), lambda chat: len(chat[0])):
         encodings = backend.encode_batch([text for text, _ in batch], add_special_tokens=False)
         yield from map(_labeled, encodings, (answers for _, answers in batch), strict=True)
 
@@ -66,7 +66,7 @@ def end_of_turn_ids(tokenizer: Any) -> list[int]:
 
 
 def _labeled(encoding: Any, answers: Iterable[Span]) -> tuple[np.ndarray, np.ndarray]:
-    """Return the tokens of a text, and labels for those that have a character of an answer."""
+    """Return a text's token ids and their labels: the id where a token overlaps an answer's span, else `IGNORED`."""
     ids = np.array(encoding.ids, np.int32)
     labels = np.full_like(ids, IGNORED)
     for start, stop in answers:
@@ -76,7 +76,7 @@ def _labeled(encoding: Any, answers: Iterable[Span]) -> tuple[np.ndarray, np.nda
     return ids, labels
 
 
-def _rendered(tokenizer: Any, rows: Iterable[Row]) -> Iterator[tuple[str, Sequence[Span]]]:
+def _render_rows(tokenizer: Any, rows: Iterable[Row]) -> Iterator[tuple[str, Sequence[Span]]]:
     """Yield the text of each chat, and the spans of its characters that are trained."""
     templates: dict[tuple[str, bool], ChatTemplate] = {}
     for row in rows:
@@ -102,7 +102,7 @@ class ChatTemplate:
     """The chat template of a tokenizer of transformers, with some values of its variables."""
 
     def __init__(self, tokenizer: Any, variables: Mapping[str, Any], tools: object) -> None:
-        """Take the tokenizer's template for chats with tools or without, and learn how it writes turns."""
+        """Load the tokenizer's template, and render placeholder chats to learn which input forms it supports."""
         template = tokenizer.get_chat_template(tools=tools)
         template = TODAY.sub(lambda call: repr(TEMPLATE_DATE.strftime(call[2])), template)
         render = import_module("transformers.utils.chat_template_utils").render_jinja_template
@@ -116,10 +116,10 @@ class ChatTemplate:
             self._needs_parts = True
         try:
             self.turns = Turns(self._text, tokenizer.get_added_vocab())
-        except Exception:  # marks need no turns; without them, real chats are refused
+        except Exception:  # a template with {% generation %} works without turns; with any other, chats are refused
             self._needs_parts = False
             self.turns = Turns(lambda messages, **options: "", ())
-        instructed = self._tried([{"role": DEVELOPER, "content": NEXT_QUESTION}, *CHAT[:2]])
+        instructed = self._text_or_empty([{"role": DEVELOPER, "content": NEXT_QUESTION}, *CHAT[:2]])
         self._knows_developer = DEVELOPER in template and NEXT_QUESTION in instructed
         self._writes_tools: dict[object, bool] = {}  # for the shapes of chats whose messages are all written
         arguments = json.dumps({"key": ARGUMENT})
@@ -129,15 +129,15 @@ class ChatTemplate:
         self._writes_beside_calls = any(ANSWER in self._text_of_call(ANSWER, x) for x in (arguments, {"key": ARGUMENT}))
 
     def trained(self, chat: Chat, tools: Sequence[Any] | None) -> tuple[str, Sequence[Span]]:
-        """Return the text of a chat, and the spans to train; raise ValueError if the template drops a part of it."""
-        messages = [self._in_own_terms(message) for message in chat.messages]
+        """Render a chat; return its text and the spans to train. Raise ValueError if the template drops a part."""
+        messages = [self._adapted_to_template(message) for message in chat.messages]
         text, spans = self.text_and_answers(messages, tools, chat.prompt_messages, chat.skipped)
         shape = tuple((x["role"], bool(x["content"].strip()), len(x.get("tool_calls") or ())) for x in messages)
-        if shape not in self._writes_tools:
+        if shape not in self._writes_tools:  # these checks render again, so they run once for each shape of chat
             self._check_messages(messages, tools)
             if len(self._writes_tools) == SHAPES_KEPT:
                 self._writes_tools.popitem()
-            self._writes_tools[shape] = not tools or self._tried(messages, tools=None) != self._text(
+            self._writes_tools[shape] = not tools or self._text_or_empty(messages, tools=None) != self._text(
                 messages, tools=tools
             )
         if tools and not self._writes_tools[shape]:  # unless the prompts describe them
@@ -146,8 +146,8 @@ class ChatTemplate:
                 raise ValueError("it leaves out the tools")
         return text, spans
 
-    def _in_own_terms(self, message: Message) -> Message:
-        """Return a message with a role that the template knows, and with arguments in a form that it writes as JSON."""
+    def _adapted_to_template(self, message: Message) -> Message:
+        """Convert a message to what the template takes: a role that it knows, tool arguments as a dict or as JSON."""
 
         def converted(_: int, function: Message) -> Message:
             arguments = function.get("arguments", {})
@@ -160,12 +160,12 @@ class ChatTemplate:
 
         if message["role"] == DEVELOPER and not self._knows_developer:
             return {**message, "role": SYSTEM}
-        return _with_functions(message, converted)
+        return _map_tool_calls(message, converted)
 
     def _check_messages(self, messages: Sequence[Message], tools: object) -> None:
-        """Raise ValueError unless the template writes each message and each call.
+        """Raise ValueError unless the rendered text has every message and every tool call.
 
-        It may trim, escape or move a text, so each gets a mark at its end.
+        A template may trim, escape or move a text, so a unique tag is appended to each, and searched for instead.
         """
         marked = [_marked(message, number) for number, message in enumerate(messages)]
         written = set(MARK.findall(self._text(marked, tools=tools)))
@@ -180,9 +180,9 @@ class ChatTemplate:
     def _text_of_call(self, content: str, arguments: object) -> str:
         """Return the text of a chat that ends with a tool call; empty if the template refuses it."""
         call = {"type": "function", "id": CALL_ID, "function": {"name": "tool", "arguments": arguments}}
-        return self._tried([CHAT[0], {"role": ASSISTANT, "content": content, "tool_calls": [call]}])
+        return self._text_or_empty([CHAT[0], {"role": ASSISTANT, "content": content, "tool_calls": [call]}])
 
-    def _tried(self, messages: Sequence[Message], **options: Any) -> str:
+    def _text_or_empty(self, messages: Sequence[Message], **options: Any) -> str:
         try:
             return self._text(messages, **options)
         except Exception:  # a template may raise anything
@@ -191,9 +191,9 @@ class ChatTemplate:
     def text_and_answers(
         self, messages: Sequence[Message], tools: object, prompt_messages: int, skipped: Collection[int] = ()
     ) -> tuple[str, Sequence[Span]]:
-        """Return the text of a chat, and what the assistant has written behind the first `prompt_messages`.
+        """Render a chat; return its text and the character spans of the answers after the first `prompt_messages`.
 
-        The messages whose indices are `skipped` don't count.
+        Answers whose message indices are in `skipped` are left out.
         """
         texts, marked = self._render(messages, tools=tools, return_assistant_tokens_mask=self._has_marks)
         text = self.turns.with_last_stop(texts[0], messages[-1])
@@ -202,7 +202,7 @@ class ChatTemplate:
         else:
             spans = self._find_answers(text, messages, tools)
         if skipped:
-            spans = _without(spans, messages, skipped)
+            spans = _without_skipped(spans, messages, skipped)
         if not prompt_messages:
             return text, spans
         prompt = self._text(messages[:prompt_messages], tools=tools, add_generation_prompt=True)
@@ -210,9 +210,9 @@ class ChatTemplate:
         return text, [(max(start, first), stop) for start, stop in spans if stop > first]
 
     def _find_answers(self, text: str, messages: Sequence[Message], tools: object) -> list[Span]:
-        """Return where the answers stand in the text of these messages; raise ValueError if that is uncertain."""
-        # A message may quote a prompt or a stop. The answers are then found in a text that has other letters there.
-        disguised = _with_texts(messages, partial(self.turns.markers.sub, lambda marker: "_" + marker[0][1:]))
+        """Find the answers' spans for a template without `{% generation %}`; raise ValueError if that is uncertain."""
+        # A message may quote the template's delimiters, so search a text of equal length in which these are defaced.
+        disguised = _map_strings(messages, partial(self.turns.markers.sub, lambda marker: "_" + marker[0][1:]))
         searched = text
         if disguised != messages:
             searched = self.turns.with_last_stop(self._text(disguised, tools=tools), messages[-1])
@@ -221,7 +221,7 @@ class ChatTemplate:
         fewest = sum(is_answer for is_answer, _ in groupby(are_answers))  # a template may join successive answers
         trained = "".join(text[start:stop] for start, stop in spans)
         contents = (message["content"] for message in compress(messages, are_answers))
-        tails = [content[-TAIL_CHARACTERS:].rpartition(">")[2].strip() for content in contents]  # behind any thought
+        tails = [content[-TAIL_CHARACTERS:].rpartition(">")[2].strip() for content in contents]  # after any </think>
         misses_answer = any(tail not in trained and tail in text for tail in tails)
         if misses_answer or len(searched) != len(text) or not fewest <= len(spans) <= sum(are_answers):
             raise ValueError(UNCERTAIN)
@@ -236,7 +236,7 @@ class ChatTemplate:
         return self._render_template([messages], **options)
 
 
-def _without(spans: Sequence[Span], messages: Sequence[Message], skipped: Collection[int]) -> list[Span]:
+def _without_skipped(spans: Sequence[Span], messages: Sequence[Message], skipped: Collection[int]) -> list[Span]:
     """Return the spans of the answers that are not skipped; raise ValueError if a span may have both kinds."""
     answers = [[n] for n, message in enumerate(messages) if message["role"] == ASSISTANT]
     if len(spans) != len(answers):  # a template may join successive answers
@@ -248,21 +248,22 @@ def _without(spans: Sequence[Span], messages: Sequence[Message], skipped: Collec
     return [span for span, verdict in zip(spans, verdicts, strict=True) if True not in verdict]
 
 
-def _with_texts(value: Any, change: Callable[[str], str]) -> Any:
-    """Return a value of JSON with its texts changed."""
+def _map_strings(value: Any, change: Callable[[str], str]) -> Any:
+    """Return a copy of a nested JSON value with `change` applied to each string value."""
     if isinstance(value, dict):
-        return {key: _with_texts(entry, change) for key, entry in value.items()}
+        return {key: _map_strings(entry, change) for key, entry in value.items()}
     if isinstance(value, list):
-        return [_with_texts(entry, change) for entry in value]
+        return [_map_strings(entry, change) for entry in value]
     return change(value) if isinstance(value, str) else value
 
 
 def _mark(message: int, part: str, number: int = 0) -> str:
+    """Return a unique tag for a message's text or for one of its calls, which `MARK` matches."""
     return f"written{message}{part}{number}x"
 
 
 def _marked(message: Message, number: int) -> Message:
-    """Return the message with this number with a mark behind its text, and in the name and arguments of each call."""
+    """Return message `number` with a unique tag after its text, and in the name and arguments of each tool call."""
 
     def marked(call: int, function: Message) -> Message:
         mark = _mark(number, "call", call)
@@ -270,11 +271,11 @@ def _marked(message: Message, number: int) -> Message:
         return {**function, "name": f"{function.get('name')}{mark}", "arguments": arguments}
 
     content = message["content"] + _mark(number, "text") * bool(message["content"].strip())
-    return _with_functions({**message, "content": content}, marked)
+    return _map_tool_calls({**message, "content": content}, marked)
 
 
-def _with_functions(message: Message, change: Callable[[int, Message], Message]) -> Message:
-    """Return a message with the name and arguments of each call changed; `change` gets the call's index, too."""
+def _map_tool_calls(message: Message, change: Callable[[int, Message], Message]) -> Message:
+    """Return a message with `change(index, function)` in place of each tool call's dict of name and arguments."""
     calls = [
         {**call, "function": change(n, call["function"])} if "function" in call else change(n, call)
         for n, call in enumerate(message.get("tool_calls") or ())

@@ -59,11 +59,10 @@ class Layout(NamedTuple):
 
 @lru_cache(LAYOUTS_KEPT)
 def layout_of(names: tuple[str, ...], wanted: str, *, is_marked: bool) -> Layout | None:
-    """Find the columns to read among those of a row, in any letter case; None if it has nothing to train.
+    """Choose the column to train and its supporting columns among `names`, in any letter case; None if there is none.
 
-    Args:
-        wanted: the value of `data.column`.
-        is_marked: whether the row has one of `MARKING_COLUMNS`.
+    `wanted` is `data.column`; at its default, the usual formats of data sets are tried in turn. `is_marked` tells that
+    the row has one of `MARKING_COLUMNS`, which makes `input_ids` the first choice.
     """
     # Among names that differ only in case, the exact one wins.
     known = {normalized_name(name): name for name in reversed(names)} | {name: name for name in names}
@@ -75,9 +74,9 @@ def layout_of(names: tuple[str, ...], wanted: str, *, is_marked: bool) -> Layout
         candidates += [
             (name, (INSTRUCTION, *INPUT_COLUMNS, "history")) for name in OUTPUT_COLUMNS if INSTRUCTION in known
         ]
-    for name, own in candidates:
+    for name, companions in candidates:
         if name in known:
-            meanings = (*own, *FURTHER_COLUMNS, *WEIGHING_COLUMNS * (name != DEFAULT_COLUMNS[0]))
+            meanings = (*companions, *FURTHER_COLUMNS, *WEIGHING_COLUMNS * (name != DEFAULT_COLUMNS[0]))
             further = {x: known[x] for x in meanings if known.get(x, known[name]) != known[name]}
             return Layout(known[name], further, name in DEFAULT_COLUMNS[1:] or "history" in further)
     return None
@@ -113,7 +112,7 @@ class Row(NamedTuple):
         return ConfigError("data.column", self.column, f"in {self.file}, row {self.number} {why}")
 
     def as_instructed(self) -> Self:
-        """Return a row of Alpaca's kind as a chat: its history, its instruction with any input, and the answer."""
+        """Convert an Alpaca-style row into a chat: its history, its instruction with any input, and the answer."""
         parts = [part for name in (INSTRUCTION, *INPUT_COLUMNS) if (part := self.columns.get(name)) not in (None, "")]
         if not parts or not all(isinstance(text, str) for text in (*parts, self.value)):
             raise self.refuse(f"needs texts as its {INSTRUCTION}, any input, and its {self.column}; fill or remove it")
@@ -158,7 +157,7 @@ class Row(NamedTuple):
                 raise self.refuse(f"has {name} = {text}, but all answers are trained alike; {remedy}")
 
     def ids(self, column: str = "") -> np.ndarray:
-        """Return the row's token ids, or their values in another column; without padding that its mask marks."""
+        """Return the row's token ids, or another per-token `column`, without the padding in `attention_mask`."""
         values = np.atleast_1d(self.columns[column] if column else self.value)
         mask = self.columns.get("attention_mask")
         if len(values) != np.size(self.value) or (mask is not None and np.shape(mask) != values.shape):
@@ -169,7 +168,7 @@ class Row(NamedTuple):
         return values if mask is None else values[np.asarray(mask, bool)]
 
     def labeled(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the row's token ids, and labels that obey all of its `MARKING_COLUMNS`."""
+        """Return the token ids and labels: `IGNORED` where masked, `DOCUMENT_START` between packed documents."""
         tokens = self.ids()
         marking = marking_columns(self.columns)
         labels = self.ids("labels") if "labels" in marking else tokens
@@ -199,4 +198,5 @@ class Row(NamedTuple):
 
 
 def marking_columns(values: Mapping[str, Any]) -> list[str]:
+    """Return the names of a row's columns that annotate its token ids: labels, loss masks and document boundaries."""
     return [name for name in MARKING_COLUMNS if isinstance(values.get(name), list)]

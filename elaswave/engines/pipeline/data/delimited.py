@@ -78,9 +78,9 @@ class Table:
         return max(SEPARATORS, key=first.count), False
 
     def _has_plain_quotes(self) -> bool:
-        """Return whether the quotes in a table with tabs are a part of its texts, as TSV's own standard has it.
+        """Return whether the quotes in a TSV file are ordinary characters, not CSV-style quoting.
 
-        So it is if each line is a whole row, and a cell begins with a quote that doesn't enclose it.
+        They are if each line is a whole row, and some cell begins with a quote that doesn't enclose it.
         """
         width = 0
         is_plain = False

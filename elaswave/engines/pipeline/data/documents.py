@@ -1,6 +1,6 @@
-"""Turns documents into tokens, in pieces, so that memory is bounded and all cores work on one large file, too.
+"""Turns documents into tokens in chunks, called *pieces*, so that memory is bounded and all cores share a large file.
 
-A piece ends only where the tokenizer begins a new token anyway. It is encoded behind the end of the piece before, whose
+A piece ends only where the tokenizer begins a new token anyway. It is encoded after the end of the piece before, whose
 tokens are dropped. So the tokens are those of the whole text, also if the tokenizer marks the beginning of a text.
 """
 
@@ -75,7 +75,7 @@ def common_length[T](first: Sequence[T], second: Sequence[T]) -> int:
 
 
 def _tokens_around_text(tokenizer: Any) -> tuple[list[int], list[int]]:
-    """Return the tokens that the tokenizer itself puts before a text, and those behind it."""
+    """Return the special tokens that the tokenizer adds before and after a text, found by wrapping one dummy token."""
     encoding = import_optional("tokenizers", "data.tokenizer", "").Encoding()
     encoding.pad(1, pad_id=PLACEHOLDER)
     tokens = tokenizer.post_process(encoding).ids
@@ -84,7 +84,7 @@ def _tokens_around_text(tokenizer: Any) -> tuple[list[int], list[int]]:
 
 
 def _pieces(tokenizer: Any, parts: Iterable[str]) -> Iterator[Piece]:
-    """Cut one document into pieces of about `PIECE_CHARACTERS`."""
+    """Split one document, given as consecutive `parts` of its text, into pieces of about `PIECE_CHARACTERS`."""
     text = ""
     context_tokens = 0
     position = PIECE_CHARACTERS  # in `text`, where the next cut is tried
@@ -103,7 +103,7 @@ def _pieces(tokenizer: Any, parts: Iterable[str]) -> Iterator[Piece]:
 
 
 def _find_cut(tokenizer: Any, text: str, first: int) -> tuple[int, int] | None:
-    """Return a position from `first` on that no token spans, and the number of tokens in the context before it."""
+    """Return a token boundary at or soon after `first`, and the number of tokens in the context before it; or None."""
     # Within a run of letters, digits or spaces, the tokens may depend on where it began, so it must end at the cut.
     kinds = [(character.isalpha(), character.isdigit()) for character in text[first - 1 : first + CUTS_TRIED]]
     ends = [first + n for n, (kind, following) in enumerate(pairwise(kinds)) if any(kind) and kind != following]

@@ -66,7 +66,7 @@ def files_of(source: str, path: Path, split: str, tell: Tell) -> list[Path]:
     kept = set(splits.trained_files(by_split, path) if split == TRAIN else splits.held_out_files(by_split, split, path))
     chosen = [file for file in files if file in kept]
     unread = _unread(source, found, {file for group in by_split.values() for file in group})
-    _check_whole(source, chosen, unread, path, root)
+    _check_nothing_is_missed(source, chosen, unread, path, root)
     left_out = splits.left_out_in_words(by_split, chosen) + [f"what is no data ({in_words(unread)})"] * bool(unread)
     if left_out and split == TRAIN:
         tell(f"leaves out {'; '.join(left_out)}")
@@ -123,7 +123,8 @@ def _are_tables(found: Sequence[Path]) -> bool:
 
 
 def _data_among(source: str, found: Sequence[Path], path: Path, tell: Tell) -> list[Path]:
-    """Return the files of a folder or a pattern that a source reads; raise ConfigError if there are none."""
+    """Return those `found` files that hold data of the kind `source`; raise ConfigError if there are none."""
+    # Hidden files count only if nothing else was found and they lie beside `path`: then its pattern asked for them.
     files = [file for file in found if not _is_hidden(file)] or [file for file in found if file.parent == path.parent]
     if source == "text":
         files = [file for file in files if _is_document(file)]
@@ -134,6 +135,7 @@ def _data_among(source: str, found: Sequence[Path], path: Path, tell: Tell) -> l
     else:
         files = [file for file in files if format_of(file) and not DESCRIPTION.fullmatch(file.name)]
         files = [*filter(is_table, files)] or files  # a .txt beside tables is a note
+        # Beside another format, a .json with one object is metadata. Among .json files alone, it may be a row.
         if any(file.suffix.lower() != ".json" for file in files):
             files = [file for file in files if not _is_one_object(file)]
     if not files:
@@ -143,8 +145,8 @@ def _data_among(source: str, found: Sequence[Path], path: Path, tell: Tell) -> l
 
 
 def _is_document(file: Path) -> bool:
-    """Return whether a file of a folder is a text. If its suffix says so, its reader tells what is wrong with it."""
-    if file.suffix.lower() in COMPRESSIONS:  # unless it was unpacked
+    """Return whether a file is a text to train. Any .txt counts, so that a broken one is reported, not skipped."""
+    if file.suffix.lower() in COMPRESSIONS:  # skipped if its unpacked copy lies beside it
         return suffix_of(file) in PLAIN_SUFFIXES and not file.with_suffix("").exists()
     return suffix_of(file) == ".txt" or (file.is_file() and not wrapper_format(file) and is_text(file))
 
@@ -158,7 +160,7 @@ def _is_one_object(file: Path) -> bool:
 
 
 def _by_split(source: str, files: Sequence[Path], path: Path, root: Path, split: str) -> splits.Splits:
-    """Group files by their splits, for the one who asks for `split`."""
+    """Group files by the split that their paths name. The rules depend on `source` and on the wanted `split`."""
     if (path / "dataset_dict.json").exists():
         return splits.by_words({file: splits.Name(file.parent.name) for file in files})
     names = {file: _name_of(file, root) for file in files}
@@ -168,16 +170,19 @@ def _by_split(source: str, files: Sequence[Path], path: Path, root: Path, split:
 
 
 def _name_of(file: Path, root: Path) -> splits.Name:
+    """Parse a file's path below `root` for the split that it names."""
     return splits.name_of(str(file).removeprefix(f"{root}/"))
 
 
 def _unread(source: str, found: Sequence[Path], data: set[Path]) -> list[Path]:
-    """Return the files that are of no split. Arrays beside tokens, their indices and masks, are accounted for there."""
+    """Return the `found` files that aren't `data`, except token files' indices and masks; see `corpus_among`."""
     of_tokens = (*TOKEN_SUFFIXES, *INDEX_SUFFIXES) if source == "tokens" else ()
     return [file for file in found if file not in data and (file.suffix.lower() not in of_tokens or _is_hidden(file))]
 
 
-def _check_whole(source: str, chosen: Sequence[Path], unread: Sequence[Path], path: Path, root: Path) -> None:
+def _check_nothing_is_missed(
+    source: str, chosen: Sequence[Path], unread: Sequence[Path], path: Path, root: Path
+) -> None:
     """Raise ConfigError if the chosen files are of several formats, or an unread one may have more of their data."""
     examples = {format_of(file): file for file in chosen}
     if source == "datasets" and (len(examples) > 1 or "" in examples):
@@ -193,7 +198,7 @@ def _check_whole(source: str, chosen: Sequence[Path], unread: Sequence[Path], pa
 
 
 def _may_have_data(source: str, file: Path) -> bool:
-    """Return whether a file that a source doesn't read may have data for it, as an archive or a partial download."""
+    """Return whether a skipped file may hold training data after all, as an archive or a partial download may."""
     if not file.is_file() or not file.stat().st_size:
         return False
     if file.with_suffix("").suffix and file.with_suffix("").exists():  # the index, checksum or archive of that file

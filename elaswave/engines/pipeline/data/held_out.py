@@ -20,7 +20,6 @@ class Subset:
     """
 
     def __init__(self, whole: Any, positions: range, *, is_shuffled: bool) -> None:
-        """Select `positions` of the data set `whole` as a training or validation split; keep its optional methods."""
         self.whole = whole
         self._positions = positions
         self._is_shuffled = is_shuffled

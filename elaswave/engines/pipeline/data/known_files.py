@@ -1,8 +1,8 @@
-"""Knows a file by its contents, and reads it only for as long as it has them.
+"""Fingerprints data files, and reads a file only while its contents match its fingerprint.
 
-A file's times tell when its contents must be compared again. Only a file that is too large for that, and is written
-while it is being read, is refused by them. Files are read, not mapped, as a map of a file that shrinks ends its process
-with SIGBUS.
+A change of a file's *stamp* (size, mtime, ctime, inode) has its contents compared again. Only a file that is too large
+for that, and is written while it is being read, is refused by its stamp. Files are read, not mapped, as a map of a file
+that shrinks ends its process with SIGBUS.
 """
 
 import hashlib
@@ -72,7 +72,7 @@ class _Descriptor:
         return status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino
 
     def describe(self, whole_bytes_max: int) -> KnownFile:
-        """Digest the file; any write during that, or after it, changes the stamp."""
+        """Fingerprint the file. If it was just written, first wait a clock tick, so that the next write shows."""
         stamp = self.stamp()
         if abs(SYSTEM.wall() - stamp[2] / 1e9) < TICK_S:
             time.sleep(TICK_S)
@@ -92,12 +92,13 @@ class _Descriptor:
 
 
 def know(path: Path, whole_bytes_max: int = 0) -> KnownFile:
-    """Digest a file, and all its bytes if it has at most so many. Raises OSError."""
+    """Fingerprint a file by a few blocks, and by all bytes if it has at most `whole_bytes_max`. Raises OSError."""
     return _Descriptor(str(path)).describe(whole_bytes_max)
 
 
 @lru_cache(OPEN_FILES_MAX)
 def _recently_opened(reader: Reader, attempt: int) -> _Descriptor:
+    """Open a reader's file, keeping the most recent ones open; a new `attempt` opens it afresh."""
     return _Descriptor(reader.file.name)
 
 
@@ -116,10 +117,7 @@ class Reader:
         stays_open: bool = False,
         remedy: str = "put it back as it was",
     ) -> None:
-        """With `stays_open`, the file may be deleted or replaced at any time after the first read.
-
-        `key` and `remedy` are those of the error.
-        """
+        """With `stays_open`, the file may be deleted or replaced once read. `key` and `remedy` go into errors."""
         self.file = file
         self._stays_open = stays_open
         self._key = key
@@ -135,7 +133,7 @@ class Reader:
         return self.file
 
     def read(self, offset: int, count: int) -> np.ndarray:
-        """Return some bytes. If the file differs, wait a little for a copy of the known one that is on its way."""
+        """Read `count` bytes at `offset`. If the file has changed, retry briefly, as it may be being copied back."""
         deadline = None
         earlier: object = None
         while self._error is None:
@@ -160,13 +158,14 @@ class Reader:
         raise self._error
 
     def _is_same(self, opened: _Descriptor) -> bool:
-        """Compare the contents of a file that has another stamp, and adopt that if they are the known ones."""
+        """Return whether a file with a changed stamp still has the known contents; if so, adopt the new stamp."""
         known = self.file
         if opened.stamp()[0] != known.size:
             return False
         present = opened.describe(known.size if known.whole else 0)
         if replace(present, stamp=known.stamp) != known:
             return False
+        # It was written if its ctime is later than this reader's creation, and its mtime or inode is new.
         is_written = present.stamp[2] / 1e9 > self._made_s and present.stamp[1::2] != known.stamp[1::2]
         if is_written and not known.whole and not may_differ("contents", os.environ):
             raise ConfigError(self._key, known.name, WRITTEN)
@@ -185,7 +184,7 @@ def _read(descriptor: int, offset: int, count: int) -> np.ndarray:
 
 @dataclass(frozen=True, slots=True)
 class FileArray:
-    """An array in a file, behind `offset` bytes. A slice of its rows, which further indices may follow, reads them."""
+    """An array that starts `offset` bytes into a file. Slicing its first dimension reads just those rows."""
 
     reader: Reader
     dtype: np.dtype

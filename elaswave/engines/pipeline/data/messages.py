@@ -77,7 +77,7 @@ def _message(row: Row, number: int, given: object) -> dict[str, Any]:
 
 
 def _is_skipped(row: Row, number: int, message: Mapping[str, Any]) -> bool:
-    """Return whether an answer says that it is not to be trained; raise ConfigError if a message asks for more."""
+    """Return whether a key of `TRAINED_IF` excludes an answer from the loss; refuse weights and trained prompts."""
     is_answer = message["role"] == ASSISTANT
     is_skipped = False
     for key in sorted(TRAINED_IF.keys() & message.keys()):
@@ -102,7 +102,7 @@ def tools_of(row: Row) -> list[Any] | None:
 
 
 def cleaned(value: Any) -> Any:
-    """Return a value of JSON without the keys that a table has filled with None."""
+    """Return a nested JSON value without its None entries, which Arrow adds for keys that only other rows have."""
     if isinstance(value, dict):
         return {key: cleaned(entry) for key, entry in value.items() if entry is not None}
     return list(map(cleaned, value)) if isinstance(value, list) else value

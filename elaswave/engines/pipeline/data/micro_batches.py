@@ -30,7 +30,6 @@ class MicroBatches:
     """Chooses the samples of a micro-batch, and loads them."""
 
     def __init__(self, config: Config, dataset: Dataset) -> None:
-        """Prepare to load micro-batches from `dataset`, with its own batching and targets if it defines them."""
         self._config = config
         self.read_from(dataset)
 
@@ -63,7 +62,10 @@ class MicroBatches:
         return float(sum(map(self._work_of, ids)))
 
     def reads(self, step: int, micro_batches: Iterable[tuple[int, bool]]) -> Iterator[tuple[Read[Any], SampleIds]]:
-        """Yield what passes read, given the micro-batch of each and whether it has the first or the last layer."""
+        """Yield (function, sample ids) for each read that a step will need, so that it can be prefetched.
+
+        `micro_batches` has pairs of an index and whether this worker needs its data, for the first or the last layer.
+        """
         for micro_batch, needs_batch in micro_batches if step < self.sample_schedule.awaited_step else ():
             if reads := [self._load] * needs_batch + [self._total_work] * (self._work_of is not None):
                 ids = self.ids(step, micro_batch)
@@ -103,10 +105,7 @@ class MicroBatches:
         return self._loading.load(ids, partial(self._make_batch, ids))
 
     def _make_batch(self, ids: Sequence[int], seed_sample: SeedSample) -> Batch:
-        """Load these samples, and return their inputs and targets.
-
-        `seed_sample` seeds the global generators for the sample at a position in the batch.
-        """
+        """Load and collate these samples into (inputs, targets), calling `seed_sample` before each is loaded."""
         if self._dataset_batch:
             seed_sample(0)
             return self._dataset_batch(ids)

@@ -24,7 +24,6 @@ class SampleIds(tuple[int, ...]):
     in_dataset: SampleIds | None = None
 
     def __new__(cls, ids: Iterable[int], seed: int, first: int) -> Self:
-        """Attach the seed of their random draws to a micro-batch's sample ids; `first` samples were read before."""
         instance = super().__new__(cls, ids)
         instance.seed = seed
         instance.first = first
@@ -36,12 +35,12 @@ class SampleIds(tuple[int, ...]):
 
 
 def in_dataset(ids: Sequence[int]) -> Sequence[int]:
-    """Return some samples by their indices in the data set, as messages name them."""
+    """Return the samples' indices in the data set: `ids.in_dataset` if it is set, or else `ids` themselves."""
     return getattr(ids, "in_dataset", None) or ids
 
 
 def shuffled_index(seed: int, position: int, num_samples: int) -> int:
-    """Return the sample that is read after `position` others."""
+    """Return the index of the sample at `position` in the run; each epoch is shuffled anew."""
     epoch, index = divmod(position, num_samples)
     return permute(index, num_samples, mix(mix(seed) ^ epoch))
 

@@ -1,4 +1,4 @@
-"""Reads the batches of the open step and of the next one in a thread, while the passes of the open step run.
+"""Prefetches the batches of the current step and of the next one in a thread, while the current step's passes run.
 
 The thread lives only as long as those passes, and one read runs at a time, so no data set needs to be thread-safe, and
 a script may use its data set between steps. Results are found by their samples, so no change of plan makes one wrong.
@@ -48,7 +48,7 @@ class ReadAhead:
         self._waited_s = 0.0
 
     def take[T](self, read: Read[T], ids: Sequence[int]) -> T:
-        """Return `read(ids)`, or raise its error; it is called now unless the thread has done so, or is about to.
+        """Return `read(ids)`: the prefetched result, waiting for it if need be, or else by calling it now.
 
         A read that has failed in the thread is tried again, as some sources serve only the thread that has opened them.
         """
@@ -72,11 +72,12 @@ class ReadAhead:
 
     @contextmanager
     def reading(self, wanted: Iterable[tuple[Read[Any], SampleIds]]) -> Generator[None]:
-        """Do the `wanted` reads in order, as far as they get while this context lasts, and drop all other results."""
+        """Prefetch the `wanted` reads in order until this context ends, and drop results that are no longer wanted."""
         with self.around_loading():
             yield from self._reading(wanted)
 
     def _reading(self, wanted: Iterable[tuple[Read[Any], SampleIds]]) -> Generator[None]:
+        """Run the body of `reading`. A data set that can't be prefetched only gets a warning if steps wait for it."""
         if not self._is_on:
             if self._waited_s > max(WAITED_MIN_S, WAITED_SHARE * (SYSTEM.monotonic() - self._began_s)):
                 warn_once(worker_log, WAITS)

@@ -37,6 +37,7 @@ LIST_COLUMNS = (*DEFAULT_COLUMNS[1:], *MARKING_COLUMNS, "attention_mask", "chat_
 
 
 def encoding_of(data: Data) -> str:
+    """Return the encoding in which to read texts; empty, so that it is detected, if the config asks for raw bytes."""
     return "" if data.encoding == BINARY else data.encoding
 
 
@@ -49,7 +50,7 @@ def has_rows(file: Path, data: Data) -> bool:
 
 def rows_of(file: Path, data: Data) -> Iterator[Row]:
     """Yield the rows of a file, without those that are an empty list and have no prompt."""
-    are_chats_saved = None  # as texts. The first row tells, as a corpus of texts may quote a chat.
+    are_chats_saved = None  # whether chats are saved as strings; only the first row tells, as texts may quote one
     for number, given in enumerate(_columns_by_row(file, data), 1):
         layout = layout_of(tuple(given), data.column, is_marked=bool(marking_columns(given)))
         if layout is None:
@@ -59,7 +60,7 @@ def rows_of(file: Path, data: Data) -> Iterator[Row]:
         if are_chats_saved is None:
             are_chats_saved = all(SAVED_CHAT.match(str(text)) for text in [row.value, *[row.prompt] * row.has_prompt])
         if isinstance(row.value, str) and (are_chats_saved or layout.expects_lists):
-            row = _with_lists(row)
+            row = _parse_saved_lists(row)
         if row.value != [] or row.prompt:
             yield row.as_instructed() if INSTRUCTION in columns else row
 
@@ -69,8 +70,8 @@ def _no_such_column(data: Data, where: str, names: Sequence[str], remedy: str) -
     return ConfigError("data.column", data.column, why)
 
 
-def _with_lists(row: Row) -> Row:
-    """Return a row with the values that JSON, or Python's `str`, has made texts of."""
+def _parse_saved_lists(row: Row) -> Row:
+    """Return a row whose lists and dicts, which a table has saved as JSON or by Python's `str`, are parsed again."""
 
     def parsed(name: str, text: object) -> Any:
         if not isinstance(text, str) or not text.lstrip().startswith(("[", "{")):
@@ -120,8 +121,8 @@ def _table_rows(table: Table, data: Data) -> Iterator[Mapping[str, Any]]:
     def values_in(cells: Sequence[str]) -> dict[str, Any]:
         return {name: cells[n] if n < len(cells) and cells[n].strip() else None for name, n in positions.items()}
 
-    below = filter(None, (values_in(cells)[layout.column] for _, cells in islice(table.rows(), 1, None)))
-    has_ids = layout.further.keys().isdisjoint((PROMPT, INSTRUCTION)) and are_token_ids(below, layout.column)
+    column_values = filter(None, (values_in(cells)[layout.column] for _, cells in islice(table.rows(), 1, None)))
+    has_ids = layout.further.keys().isdisjoint((PROMPT, INSTRUCTION)) and are_token_ids(column_values, layout.column)
     needed = [layout.further[PROMPT], layout.column] if layout.has_prompt else [layout.column]
     for number, (line, cells) in enumerate(rows, 1):
         row = values_in(cells)
@@ -139,7 +140,7 @@ def _arrow_rows(file: Path, data: Data) -> Iterator[Mapping[str, Any]]:
     reader = import_module("pyarrow.parquet").ParquetFile if is_parquet else import_module("pyarrow.ipc").open_stream
     with file.open("rb") as opened, reader(opened) as table:
         features = datasets.Features.from_arrow_schema(table.schema_arrow if is_parquet else table.schema)
-        # Only a row tells whether labels are those of tokens.
+        # Only a row's values tell whether `labels` are per token, so the columns for both cases are read.
         layouts = [x for flag in (False, True) if (x := layout_of(tuple(features), data.column, is_marked=flag))]
         if not layouts:
             raise _no_such_column(data, str(file), list(features), "name other files")

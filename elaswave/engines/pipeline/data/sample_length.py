@@ -14,9 +14,9 @@ STREAM_LENGTH = 1024  # a stream has no length of its own, and a model's longest
 
 
 def fitting_length(longest_row: int, streams: Sequence[tuple[int, int]], limit: int | None) -> int:
-    """Return the length that leaves all rows whole, as far as the model's `limit` allows.
+    """Return the sequence length that fits the longest row and suits all streams, capped at the model's `limit`.
 
-    `streams` has the tokens of each source that is cut or packed into samples, and how many of these it must give.
+    `streams` has, for each source that is split or packed into samples, (its tokens, the samples that it must yield).
     """
     room = min((min(STREAM_LENGTH, (tokens - 1) // samples) for tokens, samples in streams), default=1)
     length = max(1, room, longest_row - 1)  # the last token is only a target
@@ -39,11 +39,11 @@ def sample_length(config: Config, limit: int | None, earlier: int | None = None)
     if any(source.kind not in TOKEN_SOURCES for source in sources):
         return None
     longest_row, streams = 0, []
-    taken = 0 if data.held_out_path or data.held_out_split else data.held_out
+    num_held_out = 0 if data.held_out_path or data.held_out_split else data.held_out
     for source in sources:
         tokens, _ = read_source(config, source)
         fills_step = source.weight is None and not source.is_held_out
-        samples = taken + (config.training.train_batch_size if fills_step else 1)
+        samples = num_held_out + (config.training.train_batch_size if fills_step else 1)
         if not isinstance(tokens, Rows):
             streams.append((len(tokens), samples))
             continue

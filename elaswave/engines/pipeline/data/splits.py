@@ -61,7 +61,7 @@ Splits = Mapping[str, list[Path]]
 
 
 def name_of(path: str) -> Name:
-    """Read the path of a file below the folder of its data set."""
+    """Parse a file's path, relative to its data set's folder, for a word that names a split."""
     parts = path.split("/")
     shard = SHARD_OF_SPLIT.match(parts[-1])
     if shard and name_of(shard[1]).split:
@@ -117,6 +117,7 @@ def trained_files(splits: Splits, path: Path) -> list[Path]:
 
 
 def _is_for_training(split: str) -> bool:
+    """Return whether a split's name is empty or has a word for training, as `train_sft` has."""
     return not split or name_of(split).split == TRAIN
 
 
@@ -142,21 +143,26 @@ def splits_of_data(names: Names, path: Path) -> Splits:
 
 
 def splits_of_texts(names: Names, root: Path) -> Splits:
-    """Group texts below `root`, which may be source code or books with any names. A corpus loses its companions."""
+    """Group text files by split, cautiously, as code and books may have "test" or "dev" in any name.
+
+    The key "" has the files of no split. Beside clear splits, companions such as a README are dropped.
+    """
     splits = dict(by_words(names))
     if len(splits) == 1:
         return splits
     others = [file for file in splits.pop("", ()) if not DESCRIPTION.fullmatch(file.name)]
     suffixes = set(map(suffix_of, splits.get(TRAIN, ())))
-    only_come_with_it = len(others) <= FEW and all(is_companion(x) and suffix_of(x) not in suffixes for x in others)
-    if TRAIN in splits and len(splits) > 1 and only_come_with_it:
+    only_companions = len(others) <= FEW and all(is_companion(x) and suffix_of(x) not in suffixes for x in others)
+    if TRAIN in splits and len(splits) > 1 and only_companions:
         return splits
     # Among other names, only plain texts have splits: those that are named like the training's, or by the word alone.
     plain = {
         file: name for file, name in names.items() if name.split and suffix_of(file) in (*PLAIN_SUFFIXES, *FORMATS)
     }
-    twins = {name.others for name in plain.values() if name.split == TRAIN}
-    certain = {x: name for x, name in plain.items() if name.others in twins or (not name.others and x.parent == root)}
+    train_words = {name.others for name in plain.values() if name.split == TRAIN}
+    certain = {
+        x: name for x, name in plain.items() if name.others in train_words or (not name.others and x.parent == root)
+    }
     splits = dict(by_words(certain))
     if splits.keys() <= {TRAIN}:
         return {"": list(names)}
@@ -168,6 +174,6 @@ def splits_of_texts(names: Names, root: Path) -> Splits:
 
 
 def left_out_in_words(splits: Splits, chosen: Sequence[Path]) -> list[str]:
-    """Name each split that is not among the chosen files."""
+    """Return a phrase for the user about each split that is not among the chosen files."""
     kept = set(chosen)
     return [f"the split {split} ({in_words(files)})" for split, files in splits.items() if files[0] not in kept]

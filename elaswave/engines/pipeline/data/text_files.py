@@ -45,10 +45,7 @@ def is_text(file: Path) -> bool:
 
 
 def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
-    """Yield a file's bytes to train on, in pieces: as UTF-8, or unchanged if the encoding is `BINARY`.
-
-    Raises ConfigError for a file that is no text, and as `open_text` does.
-    """
+    """Yield a text file in chunks of UTF-8, or any file unchanged if `encoding` is `BINARY`; else raise ConfigError."""
     if not (encoding or wrapper_format(file) or is_text(file)):
         remedy = f"for token ids set data.source = 'tokens', for its raw bytes data.encoding = '{BINARY}'"
         raise ConfigError("data.path", str(file), f"is no text, as it has control characters; {remedy}")

@@ -33,7 +33,7 @@ class RowDataset:
         return self._rows.num_samples
 
     def sample(self, index: int) -> torch.Tensor:
-        """Return the tokens and the labels of a sample, (2, its length). Each document has `DOCUMENT_START`."""
+        """Return a sample's tokens and labels, (2, length); each document's first label is `DOCUMENT_START`."""
         ends = self._rows.sample_ends
         first, stop = (index, index + 1) if ends is None else (ends[index - 1] if index else 0, ends[index])
         starts, lengths = self._rows.index[first:stop, :2].T
@@ -57,7 +57,7 @@ class BatchFormat(NamedTuple):
 
     Attributes:
         has_positions: whether they have `position_ids`, which begin anew in each document.
-        document_end: the token behind which a new document begins in a stream of tokens.
+        document_end: the token after which a new document begins in a stream of tokens.
         marks_padding: whether they have a `token_mask`, for the routers of a model of transformers.
     """
 
@@ -75,7 +75,6 @@ class TokenBatches:
     repeatable = True
 
     def __init__(self, samples: Any, batch_format: BatchFormat) -> None:
-        """Wrap a data set."""
         self.samples = samples
         self._format = batch_format
         if not batch_format.has_positions:  # else the samples have about one length

@@ -37,7 +37,7 @@ class Rows(NamedTuple):
         pairs: each token with its label, (tokens of all rows, 2).
         index: of each row, its start in `pairs`, its length, the first position that has a target or else -1, and
             whether it has several documents.
-        sample_ends: if rows are packed, the row behind the last one of each sample. Otherwise each is a sample.
+        sample_ends: if rows are packed, the row after the last one of each sample. Otherwise each is a sample.
     """
 
     pairs: FileArray
@@ -69,7 +69,7 @@ def cached(settings: str, files: Sequence[KnownFile], write: Callable[[Path], No
 
 
 def _candidates(settings: str, files: Sequence[KnownFile]) -> list[Path]:
-    """Return the names that the tokens of some files may have. Their times count, as a probe may miss a change."""
+    """Return the possible cache files for these inputs, one per suffix. The key has mtimes, as a probe may err."""
     digest = hashlib.sha256(f"{CACHE_FORMAT} {settings}".encode())
     for file in files:
         digest.update(os.fsencode(f"{file.path.resolve()} {file.probe} {file.stamp[1]}"))
@@ -115,7 +115,7 @@ def _write(file: Path, dtype: type, parts: Iterable[Any]) -> None:
 
 
 def _opened(path: Path, dtype: type, *row: int) -> FileArray:
-    """Open an array whose rows have a shape. It stays open, so the cache may be emptied under a job."""
+    """Open a file as an array with rows of the shape `row`. It stays open, so the cache may be emptied under a job."""
     reader = Reader(know(path), stays_open=True, remedy="delete it")
     count = reader.check().size // (np.dtype(dtype).itemsize * math.prod(row))
     return FileArray(reader, np.dtype(dtype), (count, *row))

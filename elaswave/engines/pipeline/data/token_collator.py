@@ -47,11 +47,12 @@ def _inputs_and_targets(model: LoadedLM, collate: Collate, samples: list[Any]) -
 
 
 def _keep_documents_apart(model: LoadedLM, inputs: dict[str, torch.Tensor]) -> torch.Tensor:
-    """Let only the routers see the mask of a packed batch, and return where its second and later documents begin.
+    """Return a mask of where later documents begin in a packed batch, and move its `attention_mask` to `token_mask`.
 
-    With a mask, transformers would ignore the documents. Raises ConfigError if the model ignores them anyway.
+    With an attention mask, transformers would let the documents attend to each other; only routers read `token_mask`.
+    Raises ConfigError if the model mixes documents anyway.
     """
-    is_apart = model.separates_documents  # also for a batch that isn't packed, as the first ones are read at the start
+    is_apart = model.separates_documents  # cached; asked for any batch, so that its trial runs before training starts
     positions = inputs["position_ids"]
     is_token = inputs.get("attention_mask", torch.ones_like(positions)) != 0
     if positions.dim() != 2 or is_token.dim() != 2:  # the script has its own mask of all pairs, or positions on a grid

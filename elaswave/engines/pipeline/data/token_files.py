@@ -96,7 +96,7 @@ class Shards:
         return self._joined(span, self._labels)
 
     def _joined(self, span: slice, read: Callable[[int, slice], np.ndarray]) -> np.ndarray:
-        """Join, as int64, what `read` gives for the number of each shard in a span, and for the span within it."""
+        """Read a span across shards as one int64 array; `read(shard number, span within it)` gives each part."""
         start, stop, _ = span.indices(len(self))
         parts = [np.empty(0, np.int64)]
         while start < stop:
@@ -115,6 +115,7 @@ class Shards:
         return [self._labels(number, slice(count)) for number in self._probed if self.masks]
 
     def _shard(self, number: int, span: slice) -> np.ndarray:
+        """Read a span of shard `number`; at its first read, check that it has the layout that was assumed."""
         if number not in self._arrays:
             array = _tokens_in(self._readers[number], self._dtype)
             if Layout(array.dtype, array.offset) != self._layout:
@@ -124,6 +125,7 @@ class Shards:
         return self._arrays[number][span]
 
     def _labels(self, number: int, span: slice) -> np.ndarray:
+        """Return a span of a shard's tokens, with `IGNORED` where its mask is false, or its .bin of labels negative."""
         reader = self._mask_readers[number]
         if number not in self._mask_arrays:
             self._mask_arrays[number] = _mask_in(reader, self.lengths[number])
@@ -143,7 +145,7 @@ def _tokens_in(reader: Reader, dtype: str) -> FileArray:
 
 
 def _mask_in(reader: Reader, length: int) -> FileArray:
-    """Open the booleans or the labels of a shard, after checking that each of its tokens has one."""
+    """Open a shard's loss mask or labels; raise ConfigError unless it has an entry for each of the `length` tokens."""
     file = reader.check()
     try:
         if _read_at(file.path, 0, len(np.lib.format.MAGIC_PREFIX)) == np.lib.format.MAGIC_PREFIX:
@@ -181,25 +183,28 @@ def layout_of(file: Path, dtype: str) -> Layout:
 
 
 def _numpy_layout(file: Path, start: bytes) -> Layout | None:
+    """Return the layout that a .npy header gives; None if `start`, the file's first bytes, is no such header."""
     if not start.startswith(np.lib.format.MAGIC_PREFIX):
         return None
     array = np.load(file, mmap_mode="r")
     if array.dtype.kind not in "iu" or not array.flags.c_contiguous:
         raise ValueError(f"it holds {array.dtype}, or its rows are not stored one by one; save integers in C order")
-    return _checked(Layout(array.dtype, array.offset), file, array.size, "header")
+    return _check_size(Layout(array.dtype, array.offset), file, array.size, "header")
 
 
 def _llm_c_layout(file: Path, start: bytes) -> Layout | None:
+    """Return the layout that llm.c's header gives; None if `start`, the file's first bytes, is no such header."""
     magic = int.from_bytes(start[:4], "little")
     if magic == LLM_C_EVALUATION:
         raise ValueError("it has llm.c's questions for an evaluation")
     if magic not in LLM_C_TYPES:
         return None
     (count,) = struct.unpack_from("<i", start, 8)
-    return _checked(Layout(np.dtype(LLM_C_TYPES[magic]), LLM_C_HEADER_BYTES), file, count, "header")
+    return _check_size(Layout(np.dtype(LLM_C_TYPES[magic]), LLM_C_HEADER_BYTES), file, count, "header")
 
 
 def _megatron_layout(file: Path) -> Layout | None:
+    """Return the layout that Megatron's .idx beside the file gives; None if there is no .idx."""
     index = file.with_suffix(".idx")
     if file == index:
         raise ValueError(f"it is an index; name {file.with_suffix('.bin').name}")
@@ -212,10 +217,11 @@ def _megatron_layout(file: Path) -> Layout | None:
     # The header is followed by the length of each sequence in tokens, and then by its start in bytes.
     (last_length,) = struct.unpack("<i", _read_at(index, MEGATRON_HEADER.size + 4 * sequences - 4, 4))
     (last_start,) = struct.unpack("<q", _read_at(index, MEGATRON_HEADER.size + 12 * sequences - 8, 8))
-    return _checked(Layout(dtype), file, last_start // dtype.itemsize + last_length, "index")
+    return _check_size(Layout(dtype), file, last_start // dtype.itemsize + last_length, "index")
 
 
 def _datatrove_layout(file: Path) -> Layout | None:
+    """Return the layout, with two or four bytes a token, from datatrove's token count beside the file; or None."""
     index = Path(f"{file}.index")
     metadata = Path(f"{file}.metadata")
     if index.exists():
@@ -224,7 +230,7 @@ def _datatrove_layout(file: Path) -> Layout | None:
         count = int(metadata.read_text("utf-8").partition("\n")[2].partition("\n")[0])  # below the tokenizer's name
     else:
         return None
-    return _checked(Layout(np.dtype("<u2" if file.stat().st_size == 2 * count else "<u4")), file, count, "index")
+    return _check_size(Layout(np.dtype("<u2" if file.stat().st_size == 2 * count else "<u4")), file, count, "index")
 
 
 def _raw_layout(file: Path, start: bytes, dtype: str) -> Layout:
@@ -241,6 +247,7 @@ def _raw_layout(file: Path, start: bytes, dtype: str) -> Layout:
     has_byte_order_mark = start.startswith((b"\xff\xfe", b"\xfe\xff"))
     if has_byte_order_mark or len(start.translate(None, CONTROLS)) == len(start):
         raise ValueError(f"it looks like text, for data.source = 'text' or 'datasets'; {remedy}")
+    # Wider ids, read as uint16, have (almost) only zeros at every other position.
     halves = np.frombuffer(start[: len(start) // 8 * 8], "<u2").reshape(-1, 4)
     largest = halves.max(0, initial=0)
     high = max(largest[1], largest[3])
@@ -251,11 +258,11 @@ def _raw_layout(file: Path, start: bytes, dtype: str) -> Layout:
     return PLAIN
 
 
-def _checked(layout: Layout, file: Path, count: int, teller: str) -> Layout:
+def _check_size(layout: Layout, file: Path, count: int, told_by: str) -> Layout:
     """Return the layout if the file has the number of tokens that its header or index tells."""
     size = file.stat().st_size
     if size != layout.offset + count * layout.dtype.itemsize:
-        raise ValueError(f"its {teller} tells of {count:,} tokens, which don't fit its {size:,} bytes; copy it again")
+        raise ValueError(f"its {told_by} tells of {count:,} tokens, which don't fit its {size:,} bytes; copy it again")
     return layout
 
 

@@ -139,7 +139,7 @@ class Tokenizing:
             token_cache.write_rows(stem, self._with_progress(self._labeled(kind, rows)))
 
     def _documents_in(self, file: Path) -> Iterator[Iterable[str]]:
-        """Yield the parts of each document in a file among texts: it is one, or a table has one in each row."""
+        """Yield a file's documents, each as parts of its text: a text file is one document, a table has one per row."""
         if not has_rows(file, self._data):
             yield text_parts(file, encoding_of(self._data))
             return
@@ -186,6 +186,7 @@ class Tokenizing:
         return kind, map(checked, chain([first], rows))
 
     def _counted_files(self) -> Iterator[Path]:
+        """Yield the files' paths, counting them for the lines of progress."""
         for file in _unchanged(self._files):
             self._num_files_begun += 1
             yield file
@@ -210,7 +211,7 @@ class Tokenizing:
 
 
 def _text_of(row: Row, text: str) -> str:
-    """Return a row's text; raise ConfigError if JSON has given it half of a character, which no tokenizer takes."""
+    """Return `text`; raise ConfigError if it has a lone surrogate, which JSON allows but no tokenizer takes."""
     try:
         text.encode()
     except UnicodeEncodeError as error:

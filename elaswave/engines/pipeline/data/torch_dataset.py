@@ -75,7 +75,6 @@ class CollatedDataset:
     """Collates any samples by `collate`; or pairs (input, target) by the data set's own method, or as torch does."""
 
     def __init__(self, dataset: Any, collate: Collate | None) -> None:
-        """Wrap a data set, and choose its collate function. Without `collate`, samples must be (input, target)."""
         self._dataset = dataset
         self._name = type(dataset).__name__
         self.repeatable = getattr(dataset, "repeatable", False)
@@ -85,10 +84,11 @@ class CollatedDataset:
 
     @property
     def sources(self) -> dict[str, Any]:
+        """The script's objects that make the samples, and which it may change between steps."""
         return {"source": self._dataset, "collate": self._collate}
 
     def follow_change(self) -> None:
-        """Load from the data set as the script has changed it."""
+        """React to the script's having changed the data set between steps; by default there is nothing to do."""
 
     def sample(self, index: int) -> Any:
         return self._load([index], lambda samples: samples[0])
@@ -198,7 +198,7 @@ class StreamDataset(CollatedDataset):
     """
 
     in_order = True
-    place = 0  # the index of the open step's first sample
+    place = 0  # the index of the current step's first sample
     _is_changed = False
 
     def __init__(self, dataset: Any, train_batch_size: int, seed: int, collate: Collate | None) -> None:
@@ -225,18 +225,18 @@ class StreamDataset(CollatedDataset):
         return self._identity
 
     def read_on(self, count: int) -> None:
-        """Read all `count` samples of the open step, before the script can change how they are read."""
+        """Read the stream through the `count` samples of the current step, before the script can change it."""
         if self._next_index > PROBES and self._next_index < self.place + count:  # else this worker needs no samples
             self.sample(self.place + count - 1)
 
     def follow_change(self) -> None:
-        """Drop the first samples if they were read too early. Earlier ones can't be read any more as they were."""
+        """Handle a change of the stream by the script, after which earlier samples can't be read again as they were."""
         self._is_changed = self.place > 0
         if self._is_changed and self.repeatable:
             raise self.refuse("the script has changed this stream, which is read ahead; remove `repeatable = True`")
         if self.place < self._next_index <= PROBES and self._stream is not self._dataset:
-            self._identity = ""
-        elif self._next_index < self.place:
+            self._identity = ""  # only the probes were read, too early: this makes `_load` start again
+        elif self._next_index < self.place:  # this worker could catch up only by reading the unchanged stream
             self._error = self._refuse_change()
 
     def _refuse_change(self) -> ConfigError:
@@ -244,10 +244,7 @@ class StreamDataset(CollatedDataset):
         return self.refuse(f"{why}; use a data set with __getitem__")
 
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
-        """Read on until these samples are there, and pass them to `use`.
-
-        If some are no longer kept, the stream is read again from the start.
-        """
+        """Return `use` of these samples, reading the stream up to them; from its start if some are no longer kept."""
 
         def make(seed_sample: SeedSample) -> Any:
             if not self._identity or any(index < self._next_index and index not in self._kept for index in ids):
@@ -316,10 +313,7 @@ def _uses_no_rng(dataset: Any) -> bool:
 
 
 def as_indexed_dataset(dataset: Any, train_batch_size: int, seed: int = 0, collate: Collate | None = None) -> Any:
-    """Wrap any data set so that its samples can be read by number.
-
-    One that has `sample` is returned unchanged, unless `collate` is given.
-    """
+    """Wrap any data set so that samples can be read by index, unless it has `sample` and no `collate` is given."""
     if hasattr(dataset, "sample") and collate is None:
         return dataset
     if isinstance(dataset, DataLoader) and dataset.batch_sampler is not None:  # one without batches yields samples

@@ -50,6 +50,7 @@ def agree(tensors: Sequence[torch.Tensor], others: Sequence[torch.Tensor]) -> bo
 
 
 def _agree(tensor: torch.Tensor, other: torch.Tensor) -> bool:
+    """Return whether two tensors match: integers exactly, floats by their relative error, with NaN and inf as 0."""
     if tensor.shape != other.shape or tensor.dtype is not other.dtype:
         return False
     if tensor.is_meta:
@@ -72,6 +73,7 @@ def are_same(values: dict[str, Any], others: dict[str, Any]) -> bool:
 
 
 def _values_in(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
+    """Yield (path, comparable copy) for the data in a value, `depth` levels deep; not for parameters or modules."""
     if isinstance(value, torch.Tensor):
         if not isinstance(value, nn.Parameter):
             yield path, value.detach().clone()

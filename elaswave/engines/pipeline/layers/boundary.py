@@ -1,4 +1,4 @@
-"""What happens between two layers. It is the same whether or not a cut lies there, so that no cut changes a bit.
+"""Passes a layer's output to the next layer, with the same bits whether or not a *cut* between stages lies there.
 
 A layer's output is taken apart into tensors and their nesting, and the next layer gets it in new containers:
 
@@ -59,6 +59,7 @@ class Activations(NamedTuple):
         return containers.build(self.nesting, tensors)
 
     def copy(self) -> Activations:
+        """Return a copy in new memory, which a layer may change in place; gradients still reach the original."""
         return _with_own_nodes(self._replace(tensors=[*map(_dense_copy, self.tensors)]))
 
 
@@ -82,7 +83,7 @@ Between = Activations | Opaque
 
 
 def cross(output: Any, layer: str, *, may_be_cut: bool) -> Between:
-    """Take the output of a layer across the boundary to the next one.
+    """Prepare the output of `layer` as the next layer's input.
 
     Raises ConfigError if it can't be sent and the model `may_be_cut`: a failure could move a cut to this boundary.
     """
@@ -95,6 +96,7 @@ def cross(output: Any, layer: str, *, may_be_cut: bool) -> Between:
 
 
 def _take_apart(output: Any) -> Activations:
+    """Flatten a layer's output into dense tensors and their nesting; raise Unsendable if no message can hold it."""
     indices: dict[torch.Tensor, int] = {}
     nesting = containers.describe(output, indices)
     for tensor in indices:
@@ -102,7 +104,7 @@ def _take_apart(output: Any) -> Activations:
             kind = "nested" if tensor.is_nested else f"{tensor.dtype}, {tensor.layout}"
             raise Unsendable(f"a tensor of the kind {kind}; pass a dense tensor of a usual dtype")
     if type(nesting) is int:
-        return Activations([_settled(output)])
+        return Activations([_dense_and_aligned(output)])
     activations = _with_overlaps_as_views([*indices], nesting)
     if (size := len(description_of(to_message(activations)))) > DESCRIPTION_BYTES_MAX:
         limit = f"whose description takes {size} bytes, of at most {DESCRIPTION_BYTES_MAX}"
@@ -111,7 +113,7 @@ def _take_apart(output: Any) -> Activations:
 
 
 def _with_own_nodes(activations: Activations) -> Activations:
-    """Give each tensor a node of its own in the graph; with one for all, autograd would visit unused branches."""
+    """Pass each tensor through its own `Boundary` node; with one node for all, autograd would visit unused branches."""
     tensors = [_enter(x) if x.requires_grad else x.detach() for x in activations.tensors]
     return Activations(tensors, activations.nesting, activations.leaves)
 
@@ -171,10 +173,7 @@ def from_message(message: ActivationMessage) -> tuple[Activations, tuple[torch.T
 
 
 def gradients_to_message(gradients: Sequence[torch.Tensor | None], inputs: Sequence[torch.Tensor]) -> ActivationMessage:
-    """Return the gradients of received tensors as a message.
-
-    Its form lists the absent ones. They travel as zeros, so that the receiver knows the size in advance.
-    """
+    """Pack the gradients of `inputs`. A None travels as zeros, so that the size is fixed, and is listed in `form`."""
     pairs = zip(gradients, inputs, strict=True)
     tensors = tuple(x.new_zeros(x.shape) if gradient is None else _in_memory_order(gradient) for gradient, x in pairs)
     return ActivationMessage(tensors, form=[number for number, gradient in enumerate(gradients) if gradient is None])
@@ -187,7 +186,7 @@ def gradients_from_message(message: ActivationMessage, all_strides: Sequence[Str
 
 
 def _in_memory_order(x: torch.Tensor) -> torch.Tensor:
-    """Return a contiguous tensor of the shape of the dense `x`, in the same memory."""
+    """Reinterpret a dense tensor's memory as contiguous, without copying; the receiver restores the strides."""
     return x.detach().as_strided(x.shape, _contiguous_strides(x.shape))
 
 
@@ -199,7 +198,7 @@ def _contiguous_strides(shape: Sequence[int]) -> Strides:
 # -- single tensors --------------------------------------------------------------------------------------------
 
 
-def _settled(x: torch.Tensor) -> torch.Tensor:
+def _dense_and_aligned(x: torch.Tensor) -> torch.Tensor:
     """Return a tensor itself if it is dense and aligned, and otherwise such a copy."""
     if not (x.is_contiguous() or _is_dense(x)):
         return x.contiguous()
@@ -238,12 +237,12 @@ def _with_overlaps_as_views(tensors: Sequence[torch.Tensor], nesting: Nesting) -
         stop = max(map(_end_of, overlapping))
         for x in overlapping:
             views[x] = View(len(spans), tuple(x.shape), x.stride(), int(x.storage_offset()) - start, x.requires_grad)
-        spans.append(_settled(_common_base(overlapping).as_strided((stop - start,), (1,), start)))
+        spans.append(_dense_and_aligned(_common_base(overlapping).as_strided((stop - start,), (1,), start)))
     others = {x: index for index, x in enumerate((x for x in tensors if x not in views), len(spans))}
     leaves = [views[x] if x in views else others[x] for x in tensors] if views else ()
     users = Counter(x.untyped_storage() for x in tensors)
     separate = (x.clone() if users[x.untyped_storage()] > 1 and _is_read_only(x) else x for x in others)
-    return Activations([*spans, *map(_settled, separate)], nesting, leaves)
+    return Activations([*spans, *map(_dense_and_aligned, separate)], nesting, leaves)
 
 
 def _overlapping_groups(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
@@ -288,6 +287,7 @@ def _end_of(x: torch.Tensor) -> int:
 
 
 def _leaf_of(leaf: int | View, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the tensor that an entry of `Activations.leaves` stands for: one of `tensors`, or a view of one."""
     if isinstance(leaf, int):
         return tensors[leaf]
     index, shape, strides, offset, takes_gradient = leaf

@@ -21,13 +21,14 @@ AMPLIFICATION_MAX = 8  # how many times a buffer's rounding error a layer's outp
 
 
 def cast_weights(layer: nn.Module, dtype: torch.dtype) -> nn.Module:
-    """Cast a layer's weights to `dtype`, and its other real buffers to float32; complex ones stay as they are."""
-    tables = {id(table) for _, table in _tables_of(layer)}
+    """Cast a layer's weights to `dtype`, and its other float buffers to float32; complex ones stay as they are."""
+    tables = {id(table) for _, table in _float32_candidates(layer)}
     return layer._apply(lambda x: x.to(torch.float32 if id(x) in tables else dtype) if x.is_floating_point() else x)
 
 
 def has_wider_buffers(layer: nn.Module, dtype: torch.dtype) -> bool:
-    return any(table.dtype is not dtype for _, table in _tables_of(layer))
+    """Return whether a layer has float buffers or `FLOAT32` weights that are not in `dtype`."""
+    return any(table.dtype is not dtype for _, table in _float32_candidates(layer))
 
 
 def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[], Sequence[torch.Tensor]]) -> None:
@@ -35,7 +36,7 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[]
 
     `outputs` calls the layer. Buffers of one name are tried together.
     """
-    by_name = grouped([(name, (table, table.data, table.to(dtype))) for name, table in _tables_of(layer)])
+    by_name = grouped([(name, (table, table.data, table.to(dtype))) for name, table in _float32_candidates(layer)])
 
     def keep_wide(names: Container[str]) -> None:
         for name, tables in by_name.items():
@@ -47,7 +48,7 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[]
         try:
             return [tensor.dtype for tensor in outputs()]
         except (RuntimeError, ValueError, TypeError, AssertionError) as error:
-            if is_lack_of_memory(error):  # it must not decide the bits
+            if is_lack_of_memory(error):  # free memory differs between workers, and must not decide a dtype
                 raise
             return None
 
@@ -66,7 +67,7 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[]
 
 
 def _check_rounding(name: str, tables: Sequence[torch.Tensor], outputs: Callable[[], Sequence[torch.Tensor]]) -> None:
-    """Raise ConfigError if the last bit of some rounded buffers changes much of what their layer computes."""
+    """Raise ConfigError if perturbing these buffers by one rounding error changes the layer's outputs far more."""
     error = torch.finfo(tables[0].dtype).eps
     rounded = [table.data for table in tables]
     expected = [tensor.clone() for tensor in outputs()]
@@ -81,8 +82,8 @@ def _check_rounding(name: str, tables: Sequence[torch.Tensor], outputs: Callable
         raise ConfigError("model", f"buffer {name}", f"{why}; cast what the layer computes from it: .to(x.dtype)")
 
 
-def _tables_of(layer: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield a layer's real buffers but for frozen weights, and its `FLOAT32` weights, with their names in modules."""
+def _float32_candidates(layer: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield (name, tensor) for what may stay float32: `FLOAT32` weights, and float buffers except frozen weights."""
     for part in layer.modules():
         yield from ((name, getattr(part, name)) for name in sorted(vars(part).get(FLOAT32, ())))
         for name, buffer in part.named_buffers(recurse=False):

@@ -12,7 +12,7 @@ from elaswave.base.user_code import is_user_code, module_of
 
 
 class Variable(MutableMapping[str, Any]):
-    """One variable as a table, which is empty while the variable has no value."""
+    """A global, closure cell or class attribute, seen as a dict with one key; it is empty while that is unbound."""
 
     def __init__(self, name: str, holder: dict[str, Any] | type | CellType) -> None:
         self._name = name
@@ -20,6 +20,7 @@ class Variable(MutableMapping[str, Any]):
         self._attribute = "cell_contents" if isinstance(holder, CellType) else name
 
     def _values(self) -> tuple[Any, ...]:
+        """Return the value in a tuple of one, or an empty tuple while the variable is unbound."""
         holder = self._holder
         try:
             if type(holder) is CellType:
@@ -52,12 +53,13 @@ class Variable(MutableMapping[str, Any]):
 
 @lru_cache(maxsize=1 << 10)
 def is_of_user(kind: type) -> bool:
+    """Return whether a class is defined in the user's code, and not in a library."""
     module = module_of(kind)
     return module == "__main__" or is_user_code(getattr(sys.modules.get(module), "__file__", None))
 
 
 def variables_of(things: Iterable[Any]) -> dict[str, Variable]:
-    """Return the variables that the user's code in these objects and in their classes leads to, by unique names."""
+    """Return, by unique names, the globals, closure cells and class attributes that the objects' user code uses."""
     variables: dict[str, Variable] = {}
     seen: dict[object, Any] = {}
     queue = [*things]
@@ -84,7 +86,7 @@ _CODE = (type, FunctionType, ModuleType, LazyImportType, property, staticmethod,
 
 
 def _follow(thing: Any, add: Callable[[object, str, Any], None]) -> Iterable[Any]:
-    """Call `add` for each variable of a function or a class, and return what else an object leads to."""
+    """Call `add` for each variable of a user's function or class, and return further objects to search."""
     kind = type(thing)
     if kind is FunctionType:
         if is_user_code(thing.__code__.co_filename):
@@ -101,6 +103,7 @@ def _follow(thing: Any, add: Callable[[object, str, Any], None]) -> Iterable[Any
 
 
 def _add_of_function(function: FunctionType, add: Callable[[object, str, Any], None]) -> None:
+    """Call `add` for a function's closure cells, its globals, and what it may read from the user's modules."""
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         add(function.__qualname__, name, cell)
     global_names, names = _names_in(function.__code__)

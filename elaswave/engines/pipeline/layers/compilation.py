@@ -63,6 +63,7 @@ def check_compiler(device: torch.device) -> None:
 
 
 def _probe(zeros: torch.Tensor) -> torch.Tensor:
+    """Return ones if this call is compiled, and else zeros."""
     return zeros + int(torch.compiler.is_compiling())
 
 
@@ -83,7 +84,7 @@ class LayerCompiler:
         }
 
     def wrapper_for(self, name: str, block: nn.Module) -> Callable[..., Any]:
-        """Return what calls the `forward` of the layer `name`, which is `block`, compiled."""
+        """Return a wrapper that runs `block.forward` compiled; its keyed dropouts become torch's fusable ones."""
         for part in block.modules():
             if isinstance(part, KeyedDropout):
                 part.is_compiled = True
@@ -109,6 +110,7 @@ class LayerCompiler:
             raise ConfigError(SETTING, True, f"{why}; see docs/pipeline.md, or leave this out") from error
 
     def _call_compiled(self, forward: Callable[..., Any], args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Call `forward` compiled, with this compiler's settings and callback in force only for the call."""
         dynamo = self._dynamo
         with dynamo.config.patch(self._settings), ExitStack() as stack:
             dynamo.callback_handler.register_start_callback(self._on_compile)

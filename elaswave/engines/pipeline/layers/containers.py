@@ -65,6 +65,7 @@ def build(nesting: Nesting, tensors: Sequence[torch.Tensor]) -> Any:
 
 
 def _items_of(container: Any) -> list[tuple[Any, Any]]:
+    """Return the (key, value) pairs of a dict, or the attributes of a dataclass or namespace."""
     if isinstance(container, dict | frozendict):
         return [*container.items()]
     fields = dataclasses.fields(container) if dataclasses.is_dataclass(container) else ()
@@ -79,6 +80,7 @@ def _is_container(kind: type) -> bool:
 
 
 def _name_of(kind: type) -> str:
+    """Return the name by which another worker finds a container class: its module, name and any tuple fields."""
     if kind in BUILT_IN:
         return kind.__name__
     return ":".join((kind.__module__, kind.__qualname__, *getattr(kind, "_fields", ())))

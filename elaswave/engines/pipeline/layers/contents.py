@@ -1,4 +1,7 @@
-"""What a layer's modules and their nested objects hold at one time, to find changes and to undo them."""
+"""Snapshots the Python state of a layer's modules and nested objects, to find changes and to undo them.
+
+A *slot* is an attribute or a dict entry, and a *table* the dict that holds it, such as a module's `vars`.
+"""
 
 from argparse import Namespace
 from collections import deque
@@ -46,6 +49,7 @@ class Slot(NamedTuple):
 
 
 def readable(path: Path) -> str:
+    """Return a path as a dotted name for messages, without torch's `_modules`, `_parameters` and `_buffers`."""
     return ".".join(key.removeprefix(":") for key in path if key not in MODULE_TABLES)
 
 
@@ -57,7 +61,7 @@ def is_jobs_own(value: object) -> bool:
 
 
 def table_of(thing: Any) -> Any:
-    """Return the attributes of a module, of an object of options or of the user's own; a dict itself; else None."""
+    """Return the dict to search in an object: itself, or the `vars` of a module, namespace or user object; or None."""
     kind = type(thing)
     if issubclass(kind, dict):
         return thing
@@ -94,6 +98,7 @@ class _Container:
         ]
 
     def restore(self) -> None:
+        """Put the saved entries back. Of a long list only the length was saved, so it is just truncated."""
         if isinstance(self.thing, list):
             self.thing[self.length if self.is_long else 0 :] = self.saved or ()
         elif not self.is_long:
@@ -109,6 +114,7 @@ class _Array:
     """A tensor or an array, with its values, or with some of them and its version."""
 
     def __init__(self, thing: Any, *, is_exact: bool) -> None:
+        """Save all bytes if `is_exact` or the array is small, and else about `SAMPLES` evenly spaced elements."""
         self.thing = thing
         self._is_whole = is_exact or thing.nbytes <= COPIED_MAX
         if isinstance(thing, np.ndarray):
@@ -122,15 +128,18 @@ class _Array:
             values = values[:: len(values) // SAMPLES + 1, None]
         self._bytes = torch.empty(0) if values is None else values.view(torch.uint8)
         self._saved = self._bytes.clone()
-        self._mark = self._present_mark()
+        self._saved_address_and_version = self._address_and_version()
 
-    def _present_mark(self) -> tuple[int, int] | None:
+    def _address_and_version(self) -> tuple[int, int] | None:
+        """Return a tensor's address, and its version if only a sample of its bytes is saved; None for an array."""
         if isinstance(self.thing, np.ndarray):
             return None
         return self.thing.data_ptr(), 0 if self._is_whole else self.thing._version
 
     def has_changed(self) -> bool:
-        return self._mark != self._present_mark() or not torch.equal(self._bytes, self._saved)
+        return self._saved_address_and_version != self._address_and_version() or not torch.equal(
+            self._bytes, self._saved
+        )
 
     def restore(self) -> None:
         if self._is_whole:
@@ -155,7 +164,7 @@ class Contents:
     """
 
     def __init__(self, roots: Mapping[str, Any], *, skipped: Container[int] = (), is_exact: bool = False) -> None:
-        """Note what `roots` lead to, but for the `skipped` ids; with `is_exact` all values, also those on a device."""
+        """Snapshot what `roots` reach, except `skipped` ids; with `is_exact`, large and device tensors in full, too."""
         self._skipped = skipped
         self._is_exact = is_exact
         self.things: dict[int, Any] = {}
@@ -168,7 +177,7 @@ class Contents:
         self.add(roots)
 
     def add(self, roots: Mapping[str, Any], table_of: Callable[[Any], Any] = table_of) -> None:
-        """Note what further roots lead to; `table_of` gives the entries of the roots themselves."""
+        """Extend the snapshot by what further `roots` reach; `table_of` gives the entries of the roots themselves."""
         queue = deque[tuple[Path, Path, Any, int]](
             ((name,), (name,), root, DEPTH_MAX + 1) for name, root in roots.items()
         )
@@ -177,16 +186,18 @@ class Contents:
             if (known := self._reached.get(id(thing))) is not None:
                 known.paths.append(slot)
             elif id(thing) not in self._skipped:
-                queue += self._note(path, slot, thing, depth, table_of if len(path) == 1 else None)
-        states = [state for _, state in self._containers]
+                queue += self._record(path, slot, thing, depth, table_of if len(path) == 1 else None)
+        states = [state for _, state in self._containers]  # flattened below, for the fast path of `changes`
         self._views = [state.view for state in states]
         self._lengths = [state.length for state in states]
         self._filled = [state.view for state in states if state.saved]
         saved = (state.saved for state in states if state.saved)
         self._values = [*chain.from_iterable(x.values() if isinstance(x, dict) else x for x in saved)]
 
-    def _note(self, path: Path, slot: Path, thing: Any, depth: int, look: Any) -> Iterator[tuple[Path, Path, Any, int]]:
-        """Note one object, and yield its parts, each with its path, that of its slot, and the depth that is left."""
+    def _record(
+        self, path: Path, slot: Path, thing: Any, depth: int, own_table_of: Any
+    ) -> Iterator[tuple[Path, Path, Any, int]]:
+        """Snapshot one object, and yield (path, path of its slot, child, remaining depth) for each child to visit."""
         self.things[id(thing)] = thing
         reached = self._reached[id(thing)] = _Reached(path, [slot])
         kind = type(thing)
@@ -200,7 +211,7 @@ class Contents:
             depth = DEPTH_MAX + 1
             for name in vars(thing).get(FROZEN, ()):
                 self._reached[id(thing._buffers.get(name))] = _Reached(path, [])
-        table = (look or table_of)(thing)
+        table = (own_table_of or table_of)(thing)
         if not depth or (table is None and not issubclass(kind, list | tuple | deque | set)):
             return
         entries = thing if table is None else table
@@ -220,6 +231,7 @@ class Contents:
                 yield part_path, part_path if type(key) is str else slot, part, depth - 1
 
     def slot(self, path: Path) -> Slot | None:
+        """Return the attribute or dict entry at `path`; None if its holder is no table of this snapshot."""
         table = self._tables.get(path[:-1])
         return None if table is None else Slot(table, path[-1])
 

@@ -45,7 +45,7 @@ def copy_of(module: nn.Module, replace: Callable[[nn.Parameter], nn.Parameter], 
 
 
 def note_origins(memo: dict[int, Any]) -> None:
-    """Let each module that `deepcopy` has made with `memo` know the script's module that it stems from."""
+    """Tag each module that `deepcopy` has made with `memo` with its original's id, and clear its `ABSENT` flag."""
     for original in memo.get(id(memo), ()):
         if isinstance(original, nn.Module):
             vars(memo[id(original)]).pop(ABSENT, None)
@@ -53,10 +53,10 @@ def note_origins(memo: dict[int, Any]) -> None:
 
 
 def shared_parts(root: object, skipped: Sequence[nn.Module] = ()) -> dict[int, Any]:
-    """Return, by id, the objects in `root` that a copy shares, as a memo for `deepcopy`; `skipped` aren't entered."""
+    """Return a `deepcopy` memo of what a copy shares with `root`: all that reaches no module, weight or buffer."""
     things = {id(root): root} | {id(module): module for module in skipped}
     holders = defaultdict(list)
-    private = [*map(id, skipped)]
+    private = [*map(id, skipped)]  # ids of what is not shared; the `skipped` modules aren't searched
     inside = {*map(id, root.modules())} if isinstance(root, nn.Module) else set()
     queue: list[Any] = [root]
     for thing in queue:
@@ -80,13 +80,14 @@ def shared_parts(root: object, skipped: Sequence[nn.Module] = ()) -> dict[int, A
                 if id(part) not in things:
                     things[id(part)] = part
                     queue.append(part)
-    while private:
+    while private:  # whatever holds a private object is private, too
         things.pop(key := private.pop(), None)
         private += holders.pop(key, ())
     return {key: x.detach() if type(x) is torch.Tensor and x.grad_fn is not None else x for key, x in things.items()}
 
 
 def is_shared(value: object) -> bool:
+    """Return whether a module's copy would share `value` with the original, instead of copying it."""
     return issubclass(type(value), NOT_COPIED) or id(value) in shared_parts(value)
 
 

@@ -57,6 +57,8 @@ class KeyedDropout(StreamUser, nn.Dropout):
 
 
 class _Masked(torch.autograd.Function):
+    """Computes `x * mask * scale`, saving only the boolean mask for the backward pass."""
+
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, mask: torch.Tensor, scale: float) -> torch.Tensor:
         ctx.save_for_backward(mask)

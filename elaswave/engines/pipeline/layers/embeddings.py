@@ -48,10 +48,7 @@ def limits_of(layers: Sequence[nn.Module], names: Sequence[str], table: Paramete
 
 
 def _limit_of_parameter(module: nn.Module) -> NormLimit | None:
-    """Return the `max_norm` of a module whose weight is a parameter, or else None.
-
-    A weight that is computed in each forward may be changed, so it needs no protection.
-    """
+    """Return a module's `max_norm` if its weight is a parameter; one computed in each forward needs no protection."""
     return None if module._parameters.get("weight") is None else limit_of(module)
 
 
@@ -87,6 +84,7 @@ def _with_copies(layer: nn.Module, note: NoteRows | None) -> Generator[None]:
 def forward_with_copies(
     layer: nn.Module, note: NoteRows, forward: Callable[..., Any], /, *args: Any, **named: Any
 ) -> Any:
+    """Call `forward` on copies of the `max_norm` embeddings, and tell `note` which rows torch has renormalised."""
     with _with_copies(layer, note):
         return forward(*args, **named)
 

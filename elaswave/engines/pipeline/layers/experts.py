@@ -106,8 +106,5 @@ def counting_loads(loads: Loads) -> Generator[None]:
 
 
 def bias_change(load: torch.Tensor, rate: float) -> torch.Tensor:
-    """Return the change of each expert's bias, (experts,) float32, from the tokens per expert.
-
-    The comparison with the average is exact.
-    """
-    return torch.sign(load.sum() - load * len(load)).float() * rate
+    """Return each expert's bias update, (experts,) float32: `rate` if its load is below the mean, `-rate` if above."""
+    return torch.sign(load.sum() - load * len(load)).float() * rate  # integers compare exactly

@@ -21,7 +21,7 @@ def has_gradient_hooks(layers: Iterable[nn.Module]) -> bool:
 
 
 def has_linear_hooks(weight: torch.Tensor) -> bool:
-    """Return whether a weight's hooks, such as a mask, do to the parts of a gradient what they do to their sum."""
+    """Return whether a weight's gradient hooks are linear, as a mask is; a huge and a tiny gradient test that."""
     hooks = weight._backward_hooks or {}
 
     def hooked(value: float) -> torch.Tensor:

@@ -134,6 +134,7 @@ class Layers:
         )
 
     def _list_entries(self) -> list[ScriptLayer | LayerSpec]:
+        """Return the model's layers as the script lists them now, followed by the loss layer if there is one."""
         of_loss = [] if self.loss_layer is None else [ScriptLayer(self.loss_layer, "loss", [self.loss_layer])]
         return [*_entries_of(self.model, self._given), *of_loss]
 
@@ -145,13 +146,13 @@ class Layers:
                 module.train(mode)
 
     def given(self) -> dict[str, object]:
-        """Return the script's objects that the layers are made from: by the layers' names, and others after a colon."""
+        """Return the script's objects behind the layers, by layer name, plus ":model", ":loss" and ":modes"."""
         layers = zip(self.names, self._entries, strict=True)
         sources = {name: x.module if x.whole is None else x.whole for name, x in layers if isinstance(x, ScriptLayer)}
         return sources | {":model": self._given, ":loss": self.whole.loss_sum, ":modes": self.modes}
 
     def list_again(self) -> list[int]:
-        """Take up the modules that the script has put in the place of layers, and return the numbers of these."""
+        """List the model's layers again, adopt modules that the script has replaced, and return their layer numbers."""
         entries = self._list_entries()
         if len(entries) != self.num_layers:
             raise model_error(self._given, "the script has added or removed a layer; list nn.Identity() in its place")
@@ -176,7 +177,7 @@ class Layers:
             raise model_error(self._given, f"{self.names[number]}{problem}")
 
     def check_parts_again(self, inputs: object) -> None:
-        """Repeat the checks of the whole model, on some `inputs`, that a new submodule or `forward` may fail."""
+        """Check the model on `inputs` after the script has changed a submodule or `forward`; see `ShardedLayers`."""
 
     def parameters_in(self, number: int, layer: nn.Module) -> list[tuple[nn.Parameter, int]]:
         """Return the parameters of a copy of layer `number`, each with its index in the table."""
@@ -203,7 +204,7 @@ class Layers:
         return dict(zip(names, self.script_modules.listed.get(number, ()), strict=False))
 
     def keys_of_generators(self, number: int, layer: nn.Module) -> OwnKeys:
-        """Return the own random generators of a new copy of layer `number`, each with its key."""
+        """Return the random generators that a new copy of layer `number` holds, each with its key for seeding."""
         keys = self.generator_keys[number]
         may_have_some = keys or number in self.script_modules.modules
         return {generator: keys.get(path, 0) for path, generator in own_generators(layer)} if may_have_some else {}
@@ -222,6 +223,7 @@ class Layers:
         return module
 
     def _by_listed_name(self, number: int, layer: nn.Module) -> dict[str, nn.Parameter]:
+        """Return the parameters of a copy of layer `number` by their names in the table, which pruning may outdate."""
         pairs = zip(self.parameter_table.of_layer(number), self.parameters_in(number, layer), strict=True)
         return {name: parameter for (name, _), (parameter, _) in pairs}
 
@@ -272,10 +274,9 @@ class Layers:
         return self.build(number)
 
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
-        """Build layer `number` to compute with in `dtype`; it must be prepared, and its weights be filled.
+        """Build layer `number` to compute with in `dtype`; the caller applies `prepare_layer` and fills the weights.
 
-        In float32, a script's module has the script's own parameters, but for shared ones that an earlier layer
-        defines.
+        In float32, the copy of a script's module reuses its parameters, except tied ones that an earlier layer defines.
         """
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
@@ -317,7 +318,7 @@ class Layers:
         return [values[parameter.uses[0][1]] for parameter in parameters]
 
     def enter(self, rank: int) -> None:
-        """Set this worker's rank in its model-parallel group, before it holds any layer."""
+        """Set this worker's rank in its model-parallel group, before it holds any layer; a no-op without groups."""
 
     def sharder(self, number: int) -> Sharder | None:
         """Return what turns a copy of layer `number` into this rank's part of it; None without groups."""
@@ -354,10 +355,7 @@ class Layers:
         return unit_values[parameter.start - start : parameter.stop - start].view(parameter.shape)
 
     def _defined_elsewhere(self, number: int) -> Mapping[int, list[tuple[str, str]]]:
-        """Return the shared weights of a layer that an earlier layer defines.
-
-        The result maps that earlier layer to pairs of (name in this layer, name in that one).
-        """
+        """Return a layer's tied weights that earlier layers define, as {earlier layer: [(name here, name there)]}."""
         by_layer: dict[int, list[tuple[str, str]]] = {}
         for name, index in self.parameter_table.of_layer(number):
             first, first_name = self.parameter_table.parameters[index].uses[0]
@@ -368,7 +366,7 @@ class Layers:
     def _build_untied(self, number: int) -> nn.Module:
         """Build layer `number` with its initial values, as if it shared no weights.
 
-        Weights must fit the constants that every copy of their layer has, so these layers keep the first seed.
+        A layer with buffers or frozen weights ignores `weights_seed`: its weights must match those, built with `seed`.
         """
         seed = self.seed if self._has_constants[number] else self.weights_seed
         return self._checked(number, self._build_unchecked(number, seed))

@@ -66,7 +66,6 @@ class SkipInit(TorchFunctionMode):
     """
 
     def __init__(self) -> None:
-        """Set up a function mode that skips the initialisation of parameters whose values will be loaded anyway."""
         super().__init__()
         self.is_safe = True
         self._rng_state = torch.empty(0)
@@ -128,7 +127,6 @@ class ScriptModules:
     """
 
     def __init__(self, layers: Mapping[int, ScriptLayer], names: Sequence[str]) -> None:
-        """Keep the layers that the script has passed as modules, by their number in the model."""
         self.modules = {number: layer.module for number, layer in layers.items()}
         self.originals = {number: layer.originals for number, layer in layers.items()}
         self.listed = {number: [*module.parameters()] for number, module in self.modules.items()}
@@ -169,10 +167,10 @@ class ScriptModules:
         }
 
     def buffers(self, *, copies: bool = False) -> dict[str, torch.Tensor]:
-        """Return the buffers that workers align and checkpoints hold: those with which the training has begun.
+        """Return, by name, the buffers that workers synchronize and checkpoints hold: those from the training's start.
 
-        A new worker has just these. Others, and other shapes, reach it among the script's variables. With
-        `copies`, the script's later changes don't reach the result; frozen weights are never copied.
+        A new worker has just these; buffers added or reshaped later reach it with the script's variables. With
+        `copies`, the tensors are cloned, except frozen weights.
         """
         buffers = {}
         for name, (owner, key, first) in (self._first_buffers or self._present_buffers()).items():
@@ -189,10 +187,7 @@ class ScriptModules:
         return {name: buffer for name, (owner, key, buffer) in present if key not in owner._non_persistent_buffers_set}
 
     def buffer_shapes_digest(self) -> str:
-        """Return a digest of the buffers' names, dtypes and shapes, which must be equal on all members.
-
-        It is empty without buffers.
-        """
+        """Return a digest of the buffers' names, dtypes and shapes, for members to compare; empty without buffers."""
         shapes = [(name, str(buffer.dtype), tuple(buffer.shape)) for name, buffer in self.buffers().items()]
         return digest_of_text(repr(shapes)) if shapes else ""
 
@@ -201,12 +196,12 @@ class ScriptModules:
         return self._aligned_digest is not None
 
     def freeze_buffers(self) -> None:
-        """Note that this member has the job's buffers; from now on, only the script changes them."""
+        """Record the buffers and their digest once they are synchronized; from now on, only the script changes them."""
         self._first_buffers = self._present_buffers()
         self._aligned_digest = self.buffers_digest()
 
     def buffers_digest(self) -> str:
-        """Return a digest of the values of all buffers when they became the job's; empty without buffers."""
+        """Return a digest of the buffers' values at `freeze_buffers`, or until then of the present ones; or ""."""
         if self._aligned_digest is not None:
             return self._aligned_digest
         buffers = self.buffers().values()
@@ -238,7 +233,7 @@ class WatchedBuffer(NamedTuple):
 
 
 class ChangeWatch:
-    """Watches the buffers and parameters of one layer, which must share its buffers with no other module."""
+    """Detects a forward pass that changes a layer's buffers or parameters. No other module may share the buffers."""
 
     def __init__(self, name: str, module: nn.Module) -> None:
         """Remember the layer's buffers as they are, packing the small ones together for a cheap comparison."""
@@ -261,7 +256,7 @@ class ChangeWatch:
         self.renew()
 
     def renew(self, ignored: Sequence[WatchedBuffer] = ()) -> None:
-        """Take the buffers' present values for the right ones, and stop watching the `ignored` buffers."""
+        """Take the buffers' present values as the baseline, and stop checking the `ignored` buffers."""
         paths = {buffer.path for buffer in ignored}
         self._buffers = [buffer for buffer in self._buffers if buffer.path not in paths]
         self._large = [buffer for buffer in self._large if buffer.path not in paths]
@@ -299,6 +294,7 @@ class ChangeWatch:
         return changed
 
     def _differs_from_start(self, buffer: WatchedBuffer) -> bool:
+        """Return whether a buffer is one of the small, packed ones, and its bytes differ from the baseline."""
         start = buffer.tensor.data_ptr() - self._small.data_ptr()
         span = slice(start, start + buffer.tensor.nbytes)
         return 0 <= start < len(self._small) and not torch.equal(self._small[span], self._small_at_start[span])
@@ -350,6 +346,7 @@ def module_problems(layer: nn.Module) -> Iterator[str]:
 
 
 def _attribute_problems(layer: nn.Module) -> Iterator[str]:
+    """Yield a text for each attribute computed from parameters, unless a pre-hook may renew it, as `prune`'s does."""
     for name, module in layer.named_modules():
         for attribute, _ in () if module._forward_pre_hooks else derived_tensors(module):
             path = f".{name}" if name else ""

@@ -46,7 +46,6 @@ class ScriptParameters:
     """
 
     def __init__(self, script_modules: ScriptModules, table: ParameterTable) -> None:
-        """Index the parameters of the modules that the script has passed as layers."""
         self._script_modules = script_modules
         self.nan = torch.tensor(torch.nan, dtype=torch.float32, device="cpu")
         self._parameters = {
@@ -74,9 +73,9 @@ class ScriptParameters:
         return {parameter: name for name, parameter in named if parameter not in self}
 
     def follow(self, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
-        """Let the script's parameters share memory with the weights that this worker computes with; others get NaN.
+        """Point the script's parameters at the weights that this worker computes with, and all others at a NaN.
 
-        `computing` has the parameters of each layer that this worker holds in the new layout.
+        `computing` has, by layer that this worker now holds, its parameters with their indices in the table.
         """
         if not self._handles:
             SAVED.update((parameter, None) for parameter in self.parameters())
@@ -101,13 +100,13 @@ class ScriptParameters:
             self._mark_missing(number, absent=lacks_weights)
 
     def dismiss(self) -> None:
-        """Mark all weights as missing, as this worker has not trained and will not."""
+        """Mark all weights as missing, on a worker that has joined too late to take part in the training."""
         self.follow({})
         for module in self._originals:
             vars(module)[ABSENT] = TOO_LATE
 
     def share_hooks(self) -> None:
-        """Pass hooks that the script has registered since on to the parameters of the computation."""
+        """Give the gradient hooks of the script's parameters, also new ones, to the copies that compute for them."""
         for of_script, parameter in self._separate:
             share_hooks(of_script, parameter)
 
@@ -147,12 +146,12 @@ def _refuse_if_absent(module: nn.Module, *_: object) -> None:
     """Raise an error with advice when a module is called or saved whose weights this worker lacks, and can't fetch."""
     if (why := vars(module).get(ABSENT)) == TOO_LATE:
         raise Dismissed(why)
-    if why is not None and any(0 in parameter.stride() for parameter in module.parameters()):
+    if why is not None and any(0 in parameter.stride() for parameter in module.parameters()):  # an expanded NaN
         raise ConfigError("model", type(module).__name__, why)
 
 
 def _clone_saved_weights(module: nn.Module, state: dict[str, Any], prefix: str, metadata: object) -> None:
-    """Have weights that are saved copied before a later step writes into their memory; see `SAVED`."""
+    """Keep later steps from overwriting a `state_dict()`: clone weights in the job's memory, list others in `SAVED`."""
     for name, parameter in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
         if name in state and parameter in SAVED and state[name] is not parameter:
             if SAVED[parameter] is None:

@@ -88,7 +88,7 @@ class SeededLayers:
         self._observed.clear()
 
     def call[T](self, number: int, samples: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
-        """Call a layer with seeded generators, and give these their states back."""
+        """Call layer `number` with seeded generators, then restore them. Its first call records which ones it uses."""
         is_observed = number in self._observed
         shared = self._drawn_from[number] if is_observed else self.generators
         own_keys = self._own_keys.get(number, {})

@@ -92,6 +92,7 @@ class ScriptLayer(NamedTuple):
     cut_again: Callable[[], nn.Module] | None = None
 
     def present(self) -> nn.Module:
+        """Return the layer's module as the script's model is now, making a new copy if it is a part of that model."""
         return self.module if self.cut_again is None else self.cut_again()
 
 
@@ -130,14 +131,14 @@ class ShellLayer(nn.Module, ABC):
             part._buffers.update({name: buffer.to(device) for name, buffer in part.named_buffers(recurse=False)})
 
     def wrap_module[Wrapper: nn.Module](self, wrap: Callable[[nn.Module], Wrapper]) -> Wrapper:
-        """Let the model around this layer call what `wrap` makes of the layer's module, and return that."""
+        """Replace the layer's module inside its shell by `wrap(module)`, and return that wrapper."""
         wrapper = wrap(self._shell[0].get_submodule(self._name))
         self._shell[0].set_submodule(self._name, wrapper)
         return wrapper
 
     @abstractmethod
     def annotated(self, x: Any) -> Any:
-        """Return the first layer's inputs, which are still on the host, with what a device can't tell at once."""
+        """Return the first layer's inputs with facts added on the host that would cost a GPU a synchronization."""
 
     @abstractmethod
     def map_router_logits(self, move: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
@@ -199,7 +200,7 @@ class PipelineModel(ABC):
         return styles_of(self)
 
     def shard_trial(self, inputs: Any, degrees: Degrees) -> ShardTrial | None:
-        """Return how to test the parallel plan, given the inputs of a micro-batch; None if it is known to be right."""
+        """Return the test that compares the sharded model with the whole one on `inputs`; None if it needs none."""
         return ShardTrial(inputs, degrees)
 
     def check_stages(self, parallelism: Parallelism) -> str:
@@ -207,10 +208,10 @@ class PipelineModel(ABC):
         return ""
 
     def tie_as_in(self, names: Collection[str]) -> None:  # noqa: B027 (most models have fixed ties)
-        """Tie the weights as a trained model does that has them under `names`, with a tied one at its first use."""
+        """Tie or untie weights to match a file with the weights `names`, where a tied one has only its first name."""
 
     def adopt_ties(self, names: Collection[str]) -> str:
-        """Have the weights that a checkpoint has under `names`, before the layers are listed; return any warning."""
+        """Tie or untie weights to match a checkpoint's `names`, before `layers()` is called; return any warning."""
         return ""
 
     def description(self) -> dict[str, Any]:

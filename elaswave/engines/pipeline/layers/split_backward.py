@@ -29,7 +29,7 @@ class GradientSink(ABC):
 
 
 class DeferredProducts:
-    """Postponed products, with their inputs; a sink receives each at once, while its inputs are in the cache."""
+    """Queues linear layers' weight-gradient matmuls. With a `sink`, each runs at once, while its inputs are cached."""
 
     def __init__(self, sink: GradientSink | None = None) -> None:
         self._sink = sink
@@ -53,7 +53,7 @@ class DeferredProducts:
 
     @torch.no_grad()
     def compute_for(self, parameters: Container[torch.Tensor | None], sink: GradientSink) -> None:
-        """Compute only the products that have one of these parameters as their weight or bias."""
+        """Compute only the postponed gradients of linear layers whose weight or bias is among `parameters`."""
         products = self._products
         self._products = []
         for product in products:
@@ -118,13 +118,13 @@ def _compute_product(
     weight: torch.Tensor, bias: torch.Tensor | None, inputs: torch.Tensor, gradient: torch.Tensor, sink: GradientSink
 ) -> None:
     """Compute a linear layer's weight and bias gradients from its inputs and output gradient, into `sink`."""
-    rows = _rows(gradient)
-    sink.add_product(weight, rows, _rows(inputs))
+    rows = _as_matrix(gradient)
+    sink.add_product(weight, rows, _as_matrix(inputs))
     if bias is not None:
         sink.add(bias, _cast(rows.sum(0), bias.dtype))
 
 
-def _rows(x: torch.Tensor) -> torch.Tensor:
+def _as_matrix(x: torch.Tensor) -> torch.Tensor:
     return x.reshape(-1, x.shape[-1])
 
 
@@ -148,7 +148,7 @@ class SplitLinear(torch.autograd.Function):
             weight = weight.to(dtype)
             bias = None if bias is None else bias.to(dtype)
         # As in torch, inputs are saved only for the weight's gradient, and as rows: a layer may change them later.
-        saved = (inputs if inputs.is_contiguous() else _rows(inputs)) if ctx.needs_input_grad[1] else None
+        saved = (inputs if inputs.is_contiguous() else _as_matrix(inputs)) if ctx.needs_input_grad[1] else None
         ctx.save_for_backward(saved, weight)
         return functional.linear(inputs, weight, bias).detach()  # a view could not be changed in place
 
@@ -168,9 +168,9 @@ class SplitLinear(torch.autograd.Function):
         if _active_deferred is not None:
             _active_deferred.put((ctx.weight, ctx.bias, inputs, gradient))
             return inputs_gradient, None, None
-        rows = _rows(gradient)
+        rows = _as_matrix(gradient)
         bias = None if ctx.bias is None else rows.sum(0).to(ctx.bias.dtype)
-        return inputs_gradient, (rows.t() @ _rows(inputs)).to(ctx.weight.dtype), bias
+        return inputs_gradient, (rows.t() @ _as_matrix(inputs)).to(ctx.weight.dtype), bias
 
 
 _apply: Callable[..., torch.Tensor] = super(torch.autograd.Function, SplitLinear).apply  # type: ignore[misc]

@@ -54,7 +54,7 @@ Transform = Callable[[nn.Module, LayerOptions], Wrappers | None]
 
 
 def defer_row_biases(layer: nn.Module, options: LayerOptions) -> Wrappers:
-    """Leave the bias out of each product that a group sums, as `shard` adds it once."""
+    """Leave the bias out of row-parallel linear layers, as `shard` adds it once, after the ranks' sum."""
     return () if options.sharder is None else options.sharder.defer_row_biases(layer)
 
 
@@ -82,6 +82,7 @@ def compile_block(layer: nn.Module, options: LayerOptions) -> Wrappers:
 
 
 def key_dropout(layer: nn.Module, options: LayerOptions) -> None:
+    """Give the layer's keyed dropouts the source of their masks, which are the same on any worker."""
     set_streams(layer, options.streams)
 
 

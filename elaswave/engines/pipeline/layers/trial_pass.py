@@ -1,6 +1,6 @@
 """A trial pass through a worker's layers in a job's first step, which finds what bypasses the layers' outputs.
 
-A stage gets only what the layer before it returns, and every layer computes on a copy of the script's module. So an
+A *cut* between stages carries only a layer's output, and every layer computes on a copy of the script's module. So an
 auxiliary loss in a list, a hook or an attribute would be lost in silence. The pass shows such losses in its graph:
 
 - A node uses a tensor of an earlier layer that didn't cross the boundaries between them.
@@ -81,7 +81,10 @@ def first_difference(layers: Sequence[TrialLayer], outputs: Outputs, others: Out
 
 
 def depends_on(layer: TrialLayer, x: Between, slots: Sequence[Slot], contents: Sequence[Contents]) -> bool:
-    """Return whether a layer's outputs depend on the values in some slots; `contents` undo what its calls write."""
+    """Return whether a layer's outputs change, or it fails, when an `Unknown` replaces the values in `slots`.
+
+    `contents` are the snapshots that undo what these calls write.
+    """
 
     def outputs(answer: bool | None) -> list[torch.Tensor]:
         values = [slot.read() for slot in slots]
@@ -107,7 +110,7 @@ def depends_on(layer: TrialLayer, x: Between, slots: Sequence[Slot], contents: S
 
 
 def with_inputs(layers: Sequence[TrialLayer], x: Between, *outside: Contents) -> Iterator[tuple[Between, Contents]]:
-    """Yield the input and the contents of each of some consecutive layers; their calls are undone in the end."""
+    """Run consecutive layers, yielding each one's input and snapshot before its call; finally undo all writes."""
     with ExitStack() as undo:
         undo.enter_context(restoring_contents(*outside))
         for layer in layers:
@@ -117,7 +120,7 @@ def with_inputs(layers: Sequence[TrialLayer], x: Between, *outside: Contents) ->
             x = layer.call(x.copy())
 
 
-def _call_with_other_values(call: Callable[[Between], Between], x: Between) -> Between:
+def _call_with_scaled_input(call: Callable[[Between], Between], x: Between) -> Between:
     if isinstance(x, Activations):
         x = x._replace(tensors=[part * OTHER_SCALE if part.is_floating_point() else part for part in x.tensors])
     return call(x)
@@ -164,7 +167,7 @@ class TrialPass:
         return [layer.name for layer, written in zip(self._layers, is_written, strict=True) if written]
 
     def _find_caches(self, x: Between) -> dict[int, list[Path]]:
-        """Return, by position, what a layer has written into itself and reads; refuse values that layers pass aside."""
+        """Return, by layer, the attributes that it both writes and reads; refuse values that bypass layers' outputs."""
         caches = {}
         notes: dict[Path, Slot] = {}  # that earlier layers have left outside
         outside = self._outside
@@ -187,6 +190,7 @@ class TrialPass:
         return caches
 
     def _name_at(self, position: int) -> str:
+        """Return a layer's name for errors; the model's last layer also computes the loss, so that is named, too."""
         return self._layers[position].name + " or the loss" * (self._ends_in_loss and position == len(self._layers) - 1)
 
     def _check_repetition(
@@ -197,7 +201,7 @@ class TrialPass:
         A layer that writes anything gets other values first, as it might on another worker.
         """
         if any(is_written):
-            other = (layer._replace(call=partial(_call_with_other_values, layer.call)) for layer in self._layers)
+            other = (layer._replace(call=partial(_call_with_scaled_input, layer.call)) for layer in self._layers)
             detour = zip(self._layers, other, is_written, strict=True)
             outputs_of([changed if written else layer for layer, changed, written in detour], new_input())
         outputs = outputs_of(self._layers, new_input())
@@ -216,6 +220,7 @@ class TrialPass:
             _refuse(name + " or the loss" * has_loss, f"{why}; {OWN_LOOP}")
 
     def _forward(self, x: Between) -> list[torch.Tensor]:
+        """Run the layers, recording their autograd nodes, outputs and writes; return the outputs with a gradient."""
         for layer, fresh in zip(self._layers, self._fresh, strict=True):
             self._bounds.append(torch.autograd._get_sequence_nr())
             before = {path: _values_at(fresh, path) for path in fresh.changes()}, self._outside.changes()
@@ -227,8 +232,8 @@ class TrialPass:
         self._bounds.append(torch.autograd._get_sequence_nr())
         return [tensor for tensor in x.tensors if tensor.requires_grad]
 
-    def _position_of(self, node: Node) -> int:
-        """Return the index of the layer that made a node; -1 if it is older, and their number if it is younger."""
+    def _layer_of_node(self, node: Node) -> int:
+        """Return the index of the layer that made an autograd node; -1 before the pass, `len(layers)` after it."""
         return bisect_right(self._bounds, node._sequence_nr()) - 1
 
     def _check_graph(self, outputs: Sequence[torch.Tensor], leaves: Sequence[torch.Tensor]) -> None:
@@ -249,15 +254,15 @@ class TrialPass:
             node
             for node in seen
             if isinstance(node, BackwardCFunction) and node._forward_cls not in PLAIN_FUNCTIONS  # type: ignore[missing-attribute]
-            if self._position_of(node) >= 0
+            if self._layer_of_node(node) >= 0
         ]
         if functions:
             self._check_functions(functions, outputs, leaves)
 
     def _check_edge(self, node: Node, source: Node) -> None:
         """Refuse an edge that enters a layer from an earlier one, but not through the boundary before that layer."""
-        position = self._position_of(node)
-        distance = position - self._position_of(source)
+        position = self._layer_of_node(node)
+        distance = position - self._layer_of_node(source)
         is_input = distance == 1 and getattr(source, "_forward_cls", None) is Boundary
         if distance > 0 and not is_input and self._may_be_cut and position < len(self._layers):
             why = "uses a tensor that an earlier layer has put into a list, a hook or an attribute"
@@ -266,9 +271,9 @@ class TrialPass:
     def _check_functions(
         self, functions: Iterable[Node], outputs: Sequence[torch.Tensor], leaves: Sequence[torch.Tensor]
     ) -> None:
-        """Send zeros back; refuse functions that return more, or that run a backward pass of their own."""
+        """Backpropagate zeros; refuse autograd functions that add a gradient of their own, or call `backward()`."""
         for node in functions:
-            name = self._layers[self._position_of(node)].name
+            name = self._layers[self._layer_of_node(node)].name
             node.register_prehook(partial(self._note_layer, name))
             if self._is_shared:
                 node.register_hook(partial(_check_keeps_zeros, name, node.name()))
@@ -285,6 +290,7 @@ class TrialPass:
                 _refuse(self._in_backward, f"its backward pass fails: {error}")
 
     def _note_layer(self, name: str, gradients: Gradients) -> None:
+        """Remember the layer that the backward pass has reached, for errors."""
         self._in_backward = name
 
     def _refuse_accumulation(self, parameter: torch.Tensor) -> None:
@@ -296,7 +302,7 @@ class TrialPass:
         if not (self._may_be_cut and self._kept_nodes()):
             return
         gc.collect()  # they may be garbage in a cycle
-        kept = sorted((self._position_of(node), node._sequence_nr() in self._used) for node in self._kept_nodes())
+        kept = sorted((self._layer_of_node(node), node._sequence_nr() in self._used) for node in self._kept_nodes())
         if unused := [position for position, is_used in kept if not is_used]:
             why = "keeps a tensor with a gradient, such as an auxiliary loss, in a list, a hook or an attribute"
             _refuse(self._layers[unused[0]].name, f"{why}, where a pipeline loses it; {REMEDY}. For a log, detach() it")
@@ -306,25 +312,28 @@ class TrialPass:
             _refuse(self._layers[kept[-1][0]].name, f"{text}. {advice}")
 
     def _kept_nodes(self) -> list[Node]:
-        """Return the nodes of this pass whose tensors are still alive where a later layer or the loss may miss them."""
+        """Return the autograd nodes of this pass's tensors that are still alive, because something has stored them."""
         parts = [part for layer in self._layers for part in layer.module.modules()]
         # `weight_norm` and `prune` compute a weight in a hook before each call, and store it.
         weights = {id(weight) for part in parts if part._forward_pre_hooks for _, weight in derived_tensors(part)}
         nodes = (x.grad_fn for x in live_instances(torch.Tensor) if type(x) is torch.Tensor and id(x) not in weights)
-        return [node for node in nodes if node is not None and 0 <= self._position_of(node) < len(self._layers)]
+        return [node for node in nodes if node is not None and 0 <= self._layer_of_node(node) < len(self._layers)]
 
 
 def _values_at(contents: Contents, path: Path) -> dict[str, Any]:
+    """Return comparable copies of what the attribute at `path` holds now."""
     slot = contents.slot(path)
     return values_in(slot and slot.read())
 
 
 def passed_aside(path: Path) -> str:
+    """Return the error text for a layer that reads the variable at `path`, which another layer has written."""
     why = f"uses {readable(path)}, which another layer writes in forward, but which no cut carries"
     return f"{why}; return it beside the layer's output, and pass it on; see docs/pipeline.md"
 
 
 def _check_keeps_zeros(layer: str, function: str, results: Gradients, arguments: Gradients) -> None:
+    """Refuse an autograd function whose backward turns zero gradients into nonzero ones, as for an auxiliary loss."""
     if _has_finite_nonzero(results) and not _has_finite_nonzero(arguments):
         _refuse(
             layer,

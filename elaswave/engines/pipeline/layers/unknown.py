@@ -39,6 +39,7 @@ class Unknown:
 
     @classmethod
     def __torch_function__(cls, function: Any, types: object, args: Any = (), kwargs: Any = None) -> Unknown:
+        """Return the unknown from any torch function. Writing it into a tensor counts as reading it."""
         unknown = next(x for x in tree_leaves((args, kwargs)) if type(x) is cls)
         name = function.__name__
         is_in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))

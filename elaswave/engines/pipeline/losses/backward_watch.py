@@ -1,6 +1,6 @@
-"""Notices code that isn't ours in a backward pass: hooks on gradients, and autograd functions.
+"""Detects *foreign* code, which isn't ElasWave's, in a backward pass: gradient hooks and custom autograd functions.
 
-Such code may add a gradient of its own, or clamp one. So it must see gradients of torch's size, and these can't be
+Such code may add a gradient of its own, or clamp one. So it must see them at plain torch's scale, and they can't be
 rescaled after the pass; see `rescaling`. Whether it is linear can't be told ahead, so all of it counts. It is noticed
 in the forward pass, which a recovery repeats whole.
 """
@@ -46,7 +46,7 @@ _counts = _Counts()
 
 @cache
 def _begin_to_count() -> None:
-    """Count hooks and the calls of autograd functions from now on; torch has no way to find them in a graph."""
+    """Patch torch, once, to count new gradient hooks and autograd functions; it can't find them in a graph."""
     BACKWARD_WATCH.check()
     make_handle = RemovableHandle.__init__
     on_tensor = torch.Tensor.register_hook.__code__
@@ -91,7 +91,7 @@ class BackwardWatch:
 
     @contextmanager
     def watching(self, note_foreign_backward: Callable[[], None]) -> Generator[None]:
-        """Watch the forward pass in this context."""
+        """Wrap a forward pass, and call `note_foreign_backward` if its backward pass will run foreign code."""
         before = _counts.weight_hooks, _counts.graph_hooks, _counts.functions
         yield
         has_new_hooks = before[:2] != (_counts.weight_hooks, _counts.graph_hooks)

@@ -29,7 +29,10 @@ def _top_of(parts: Sequence[torch.Tensor]) -> int:
 
 
 def exact_sums(group: Group, parts: Sequence[Sequence[torch.Tensor]], sizes: Sequence[int], addends: int) -> Gradients:
-    """Return each parameter's flat sum over all members' `parts`, of at most so many `addends`. Collective."""
+    """Sum each parameter's gradient `parts` over all members in fixed point, so in any order alike. Collective.
+
+    `addends` bounds the number of terms. A flat sum is None if no member has a part, and NaN if one isn't finite.
+    """
     tops = [max(column) for column in zip(*gather_rows(group, [*map(_top_of, parts)]), strict=True)]
     sizes = [size * (top != NO_GRADIENT) for size, top in zip(sizes, tops, strict=True)]
     scales = [2.0 ** (SUM_BITS - addends.bit_length() - top) if ABSENT < top < UNLIMITED else 1.0 for top in tops]
@@ -61,7 +64,7 @@ class LossGradients:
             parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)
 
     def begin(self, step: int) -> None:
-        """Note the gradients that the script has before a step's first attempt."""
+        """Save the script's `.grad`s at a step's first attempt; a further attempt starts from the same ones."""
         if step != self._step:
             self._step = step
             self._before = self._present()
@@ -78,7 +81,7 @@ class LossGradients:
                 self._after[number] = gradient if before is None else before.cpu() + gradient
 
     def give(self, step: int) -> None:
-        """Give the script the gradients after a committed step, also when it repeats that step's code."""
+        """Set `.grad` to the result of the committed `step`, also when the script repeats that step's code."""
         if step == self._step:
             self._set(self._after)
 

@@ -230,10 +230,7 @@ def describe_micro_batch(ids: Sequence[int]) -> str:
 
 
 def _bad_samples(is_bad: Any, values: Any, ids: Sequence[int]) -> tuple[str, str] | None:
-    """Describe the samples that have values for which `is_bad` holds, and return that with a word for the values.
-
-    Returns None if there are no such samples.
-    """
+    """Return (a phrase naming the samples with values for which `is_bad` holds, "nan" or "infinite"), or None."""
     bad = set[int]()
     for part in tree_leaves(values):
         if not isinstance(part, torch.Tensor) or not part.is_floating_point():
@@ -257,15 +254,15 @@ OwnGradients = Mapping[int, Mapping[torch.Tensor, torch.Tensor]]  # by micro-bat
 class Loss:
     """The loss of a step, micro-batch by micro-batch.
 
-    The loss of each micro-batch is divided by the nominal `targets_per_step`, the same on every worker. The vote gives
-    the factor that corrects this for the targets that really count.
+    The loss of each micro-batch is divided by the nominal `targets_per_step`, the same on every worker. When the
+    workers vote to commit the step, they add up the targets that really count, and so get a correcting factor.
 
     Attributes:
         has_single_samples: every micro-batch is one sample, and is divided by the number of its own targets that count,
             as squared gradients can't be corrected later.
         auxiliary: the losses that `part` adds to the main one, by name.
         count: the targets of the last micro-batch.
-        factor: the `loss` of the step's `Scales`; unless it is 0, `part` needs the step's weight.
+        factor: `Scales.loss`, a loss scale. Unless it is 0, targets are counted first, and `part` needs `step_weight`.
     """
 
     is_built_in = True
@@ -305,7 +302,7 @@ class Loss:
         self.targets_per_step = 1 if self.is_sum else samples * targets_per_sample
 
     def _calling(self) -> AbstractContextManager[object]:
-        """Return the context in which the function is called."""
+        """Return the context for calling the loss function: autocast for a custom one, if layers aren't float32."""
         if self._needs_autocast and torch.amp.is_autocast_available(self._device.type):  # not on the meta device
             return torch.autocast(self._device.type, self._dtype)
         return nullcontext()
@@ -317,7 +314,7 @@ class Loss:
         return _widened(total), count
 
     def step_weight(self, all_targets: Iterable[Any]) -> float:
-        """Return the divisor of a step's loss, as far as the targets of its micro-batches tell it; never 0."""
+        """Return a step's true divisor, the count or class weight of all its targets; the nominal one if that is 0."""
         if self.is_sum or isinstance(self._loss_sum, MicroBatchMean):
             return self.targets_per_step
         name, settings = _torch_loss_of(self._loss_sum)
@@ -330,7 +327,7 @@ class Loss:
     def part(self, output: Any, targets: Any, step_weight: float = 0.0) -> torch.Tensor:
         """Return a micro-batch's part of the step's loss: its sum divided by the nominal number of targets.
 
-        A `step_weight` over `factor` is the divisor instead, so that the vote has nothing left to correct. With
+        Given a `step_weight`, the divisor is `step_weight / factor`, so no count needs correcting afterwards. With
         `has_single_samples`, the divisor is the sample's own count times `samples_per_step`.
         """
         share = self.targets_per_step / self.micro_batches_per_step
@@ -370,7 +367,7 @@ class Loss:
         why = explain_not_finite(ids, *batch, fetch(self._output))
         return NumericsError(f"micro-batch {micro_batch} has a loss of {part}: {why}")
 
-    # -- what only a `ScriptLoss` needs ------------------------------------------------------------------------
+    # -- no-ops that `ScriptLoss` overrides ---------------------------------------------------------------------
 
     def layer_for(self, optimizers: Iterable[torch.optim.Optimizer], batch: tuple[Any, Any] | None) -> nn.Module | None:
         """Return a further layer with the loss's parameters that the job is to train, if there are any."""

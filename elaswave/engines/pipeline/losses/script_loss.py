@@ -33,12 +33,12 @@ class ScriptLoss(Loss):
     def __init__(
         self, layers: Layers, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]], dtype: torch.dtype
     ) -> None:
-        """Follow `computing`, which has the parameters of the layers held at any time, each with its index."""
+        """Wrap the model's loss. `computing` is a live map from each held layer to its (parameter, index) pairs."""
         super().__init__(layers.loss_sum, is_sum=is_summed(layers.given_loss), dtype=dtype)
         self._watch = BackwardWatch(layers)
         self._tensors = LossTensors(layers, computing)
         self._is_known = self._is_of_torch or is_of_product(getattr(layers.whole.loss_sum, "__module__", None))
-        self._trials = LossTrials(name_of(self._loss_sum), self._try)
+        self._trials = LossTrials(name_of(self._loss_sum), self._call_for_trial)
         self._was_summed = is_summed(self._loss_sum)
         self._gives_count = False
         self._is_size_chosen = True
@@ -85,6 +85,7 @@ class ScriptLoss(Loss):
         return self._tensors.in_place(self._device, super()._calling(), may_have_new=self._is_of_torch)
 
     def part(self, output: Any, targets: Any, step_weight: float = 0.0) -> torch.Tensor:
+        """Return `Loss.part`; once per step, check that the loss uses no parameter whose gradient would be lost."""
         first_node = torch.autograd._get_sequence_nr()
         part = super().part(output, targets, step_weight)
         self._tensors.check_graph(part, first_node)
@@ -103,7 +104,10 @@ class ScriptLoss(Loss):
         return sum(nothing, torch.zeros_like(total)), count
 
     def _run_trials(self, output: Any, targets: Any) -> None:
-        """Try the function on the host, as a device may lack the room, unless it has tensors that may be there."""
+        """Find out whether the loss is a sum or a mean, and raise ConfigError if it is a mix, or not what it claims.
+
+        The trials run on the host, as a device may lack the room, unless the loss has tensors of its own.
+        """
         batch = (output, copy_to_device(targets, self._device)) if self._tensors.reached else (fetch(output), targets)
         num_samples = self.samples_per_step // self.micro_batches_per_step
         is_whole = self.micro_batches_per_step == 1
@@ -117,7 +121,8 @@ class ScriptLoss(Loss):
             why = f"averages over the samples, but the job divides; {RETURN_SUM}"
             raise ConfigError("loss", name_of(self._loss_sum), why)
 
-    def _try(self, output: Any, targets: Any, uses_autocast: bool) -> float:
+    def _call_for_trial(self, output: Any, targets: Any, uses_autocast: bool) -> float:
+        """Call the loss for a trial and return its value; also record whether it returns (sum, count)."""
         device = self._device if self._tensors.reached else CPU
         autocast = torch.autocast(device.type, self._dtype) if uses_autocast and self._needs_autocast else nullcontext()
         # Each trial gets the same random numbers; the step's own pass refuses a loss that draws.

@@ -46,7 +46,7 @@ class LossLayer(nn.Module):
 
 
 class _Replacing(TorchFunctionMode):
-    """Lets operations get other tensors: `replace` is asked for each, with whether any of them is on a device."""
+    """Swaps each tensor of an operation for `replace(x, False)`; then, if devices differ, `replace(x, True)`."""
 
     def __init__(self, replace: Callable[[torch.Tensor, bool], torch.Tensor]) -> None:
         super().__init__()
@@ -65,7 +65,7 @@ class LossTensors:
     """Finds the tensors of a loss, and gives it those that this worker computes with."""
 
     def __init__(self, layers: Layers, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
-        """Follow `computing`, which has the parameters of the layers held at any time, each with its index."""
+        """Keep `computing`, a live map from each layer that this worker holds to its (parameter, index) pairs."""
         self._layers = layers
         self._computing = computing
         self._on_device: dict[int, torch.Tensor] = {}  # copies of constants in this step, by their ids
@@ -74,13 +74,14 @@ class LossTensors:
 
     @cached_property
     def reached(self) -> list[torch.Tensor]:
-        """The tensors that the loss leads to, in an order that is the same on every worker."""
+        """The tensors that the loss holds or that its code names, in the same order on every worker."""
         loss = self._layers.loss_sum
         found = reachable({"loss": loss.mean if isinstance(loss, MicroBatchMean) else loss}, (torch.Tensor,))
         return [tensor for _, tensor in sorted(found, key=lambda pair: pair[0])]
 
     @cached_property
     def _of_layers(self) -> set[int]:
+        """The ids of the parameters of the model's layers, as the script has them."""
         modules = (module for modules in self._layers.script_modules.originals.values() for module in modules)
         return {id(parameter) for module in modules for parameter in module.parameters()}
 
@@ -91,9 +92,9 @@ class LossTensors:
         return [x for x in others if x.is_leaf and (x.requires_grad or isinstance(x, nn.Parameter))]
 
     def layer_for(self, trained: Iterable[torch.Tensor], batch: tuple[Any, Any] | None) -> LossLayer | None:
-        """Return a layer with the loss's parameters that are among the `trained`, or the model's; None without any.
+        """Return a layer with the loss's own parameters among `trained`, and the model's that it uses; or None.
 
-        A trial with the `batch` tells those of the model, as a loss may name a model for other reasons.
+        A forward pass on `batch` shows which of the model's it uses, as a loss may name a model for other reasons.
         """
         own_ids = set(map(id, self.own))
         own = [parameter for parameter in trained if id(parameter) in own_ids]
@@ -129,9 +130,9 @@ class LossTensors:
     def in_place(
         self, device: torch.device, around: AbstractContextManager[object], *, may_have_new: bool
     ) -> Generator[None]:
-        """Give the loss this worker's weights in this context, and copies on the device of what meets a tensor there.
+        """Within `around`, let the loss use this worker's weights, and move its CPU tensors to `device` on demand.
 
-        With `may_have_new`, that also holds if the loss had no tensors at the start.
+        With `may_have_new`, tensors are moved even if the loss had none at the start.
         """
         layer = self._layers.loss_layer
         weights = {}

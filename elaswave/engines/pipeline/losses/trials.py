@@ -1,6 +1,6 @@
 """Finds out what kind of loss a script's function is: a sum or a mean, and whether it compares samples.
 
-The function is called with real targets and drawn outputs. So the answers don't depend on how far the training is, and
+The function is called with real targets and random outputs. So the answers don't depend on how far the training is, and
 a new worker finds what the others have found. A call that fails tells nothing, as a function may need certain shapes
 or values.
 """
@@ -44,7 +44,7 @@ class Kind(Enum):
 
 
 class Probe(NamedTuple):
-    """One way to call the loss: `drawn` gives a batch other outputs, each time new ones."""
+    """One way to test the loss: `loss` calls it, and `drawn` returns a batch with new random outputs."""
 
     loss: Callable[[Batch], float]
     drawn: Callable[[Batch], Batch]
@@ -77,13 +77,13 @@ def _joined(batches: Sequence[Batch], *, every: bool = False) -> Batch:
     return tree_map(join, *batches)
 
 
-def _all_counted(targets: torch.Tensor) -> torch.Tensor:
+def _without_ignored(targets: torch.Tensor) -> torch.Tensor:
     is_index = targets.dtype.is_signed and not targets.is_floating_point()
     return targets.masked_fill(targets == IGNORED, 0) if is_index else targets
 
 
 def _kind_of(batch: Batch, every: bool, probe: Probe) -> Kind | None:
-    """Return the kind of a loss by how it grows with copies of a batch; None if it is zero."""
+    """Tell a sum from a mean by repeating a batch, which doubles a sum and leaves a mean; None if the loss is zero."""
 
     def loss_of(drawn: Batch, copies: int) -> float:
         return probe.loss(_joined([drawn] * copies, every=every))
@@ -103,7 +103,7 @@ def _kind_of(batch: Batch, every: bool, probe: Probe) -> Kind | None:
 
 
 def _spliced(batch: Batch, first: Batch, second: Batch, dim: int) -> Any:
-    """Return an output whose rows have the first half of one batch along a dimension, and the rest of another."""
+    """Return an output that has the first half of `first` along `dim`, and the second half of `second`."""
     num_rows = _num_rows(batch)
 
     def splice(real: Any, one: Any, other: Any) -> Any:
@@ -131,18 +131,18 @@ def _targets_interact(batch: Batch, probe: Probe) -> bool:
     first, second = _rows(batch, slice(1)), _rows(batch, slice(1, 2))
     draws = [probe.drawn(first) for _ in range(NUM_DRAWS)]
     losses = [[probe.loss(_joined([row, other, second])) for row in draws] for other in (first, second)]
-    table = torch.tensor(losses, dtype=torch.float64)
+    table = torch.tensor(losses, dtype=torch.float64)  # if only a divisor differs, the centered rows have rank 1
     effects = table - table.mean(1, keepdim=True)
     return bool(torch.linalg.svdvals(effects)[1] > probe.tolerance * table.abs().max())
 
 
 def _compares_samples(batch: Batch, probe: Probe) -> bool | None:
-    """Return whether a loss compares the rows of a batch, unless its pairs of samples may lie along dimension 1."""
+    """Return whether a loss couples a batch's rows, as a contrastive one does; None if the probe can't tell."""
     interact = _outputs_interact(batch, 0, probe)
     if interact is False:
         interact = _targets_interact(batch, probe)
     tensors = [x for x in tree_leaves(batch[0]) if _has_rows(x, _num_rows(batch))]
-    if interact and any(x.dim() > 1 and x.shape[1] % 2 == 0 for x in tensors):
+    if interact and any(x.dim() > 1 and x.shape[1] % 2 == 0 for x in tensors):  # samples may lie along dimension 1
         return _outputs_interact(batch, 1, probe) is not False
     return interact
 
@@ -171,29 +171,27 @@ class LossTrials:
         self._earlier_targets: Any = None
 
     def is_due(self) -> bool:
-        """Count a micro-batch, and return whether to try it."""
+        """Count a micro-batch, and return whether to test on it: numbers 1, 2, 4, ... until the loss is a known sum."""
         self._num_micro_batches += 1
         is_settled = self.kind is Kind.SUM and self._compares is not None
         return not is_settled and self._num_micro_batches.bit_count() == 1 and self._num_micro_batches <= TRIED_MAX
 
     @torch.no_grad()
     def run(self, batch: Batch, num_samples: int, *, is_whole: bool, is_size_chosen: bool) -> None:
-        """Try a micro-batch; raise ConfigError if the job can't make the step's loss of such parts.
+        """Classify the loss on a micro-batch; raise ConfigError if micro-batches can't add up to the step's loss.
 
-        Args:
-            is_whole: the micro-batch is the whole step.
-            is_size_chosen: the user has set the size of micro-batches, and so knows of them.
+        `is_whole` tells that it is the whole step, `is_size_chosen` that the user has set `micro_batch_size` knowingly.
         """
         if self.kind is None:
-            few = _rows((batch[0], tree_map_only(torch.Tensor, _all_counted, batch[1])), slice(2))
-            self.kind = self._ask(*(partial(_kind_of, *case) for case in product((few, batch), (False, True))))
+            few = _rows((batch[0], tree_map_only(torch.Tensor, _without_ignored, batch[1])), slice(2))
+            self.kind = self._first_answer(*(partial(_kind_of, *case) for case in product((few, batch), (False, True))))
         is_mean = self.kind is Kind.MEAN
         may_compare = num_samples > 1 and _num_rows(batch) == num_samples
         if is_whole or not may_compare or (is_size_chosen and not is_mean):
             self._compares = False
         elif self._compares is None:
             twice = _joined([_rows(batch, slice(2))] * 2)  # so that each sample has another one of its class
-            self._compares = self._ask(partial(_compares_samples, twice), partial(_compares_samples, batch))
+            self._compares = self._first_answer(partial(_compares_samples, twice), partial(_compares_samples, batch))
         if self._compares and not is_size_chosen:
             raise ConfigError("loss", self._name, COMPARES)
         if is_mean and not (is_whole or self._compares):
@@ -208,18 +206,18 @@ class LossTrials:
         cases = [[first, _rows(batch, slice(num_rows - size, None))]]
         cases += [] if self._earlier_targets is None else [[first, (first[0], self._earlier_targets)]]
         self._earlier_targets = first[1]
-        if any(self._ask(partial(_has_other_count, parts)) for parts in cases):
+        if any(self._first_answer(partial(_has_other_count, parts)) for parts in cases):
             why = "is a mean, but not over all targets except -100, as with class weights or a mask"
             raise ConfigError("loss", self._name, f"{why}; {RETURN_SUM}")
 
-    def _ask[T](self, *trials: Callable[[Probe], T | None]) -> T | None:
+    def _first_answer[T](self, *trials: Callable[[Probe], T | None]) -> T | None:
         """Return the first answer that any of the trials gives with any probe."""
         for trial, probe in product(trials, self._probes()):
             try:
                 if (answer := trial(probe)) is not None:
                     return answer
             except Exception as error:
-                if is_lack_of_memory(error):  # it must not decide the bits
+                if is_lack_of_memory(error):  # free memory differs between workers, and must not decide the answer
                     raise
         return None
 
@@ -239,6 +237,7 @@ class LossTrials:
             yield Probe(loss, partial(_with_drawn_output, draw), ROUNDED if uses_autocast else EXACT)
 
     def _loss_of(self, uses_autocast: bool, batch: Batch) -> float:
+        """Call the loss on a copy of a batch, which it may change; a result that isn't finite counts as a failure."""
         output, targets = tree_map_only(torch.Tensor, torch.clone, batch)
         loss = self._call(output, targets, uses_autocast)
         if not math.isfinite(loss):
@@ -247,6 +246,8 @@ class LossTrials:
 
 
 def _with_drawn_output(draw: Draw, batch: Batch) -> Batch:
-    return tree_map_only(torch.Tensor, lambda x: draw(x) if x.is_floating_point() and x.dim() else x, batch[0]), batch[
-        1
-    ]
+    """Return a batch with the same targets, and with `draw(x)` for each float tensor of its output but scalars."""
+    return (
+        tree_map_only(torch.Tensor, lambda x: draw(x) if x.is_floating_point() and x.dim() else x, batch[0]),
+        batch[1],
+    )

@@ -58,9 +58,9 @@ class Adapters:
             raise ConfigError(f"{SETTING}.ensure_weight_tying", True, why)
 
     def add_to(self, shell: Any, paths: Sequence[str]) -> None:
-        """Freeze a layer's copy of the model, and let PEFT add the adapters that lie in the modules `paths`.
+        """Freeze `shell`, a layer's copy of the model, and let PEFT add the adapters within the modules `paths`.
 
-        These have their values by now, as DoRA, PiSSA and others begin with them.
+        These modules must have their weights already, as DoRA, PiSSA and others initialise adapters from them.
         """
 
         def inside(names: Iterable[str]) -> list[str]:

@@ -34,10 +34,7 @@ class LowRank(nn.Module):
     """A frozen linear layer, plus a trained product of two thin matrices, `up` and `down`, which begins at zero."""
 
     def __init__(self, base: nn.Linear, rank: int, alpha: float, generator: torch.Generator | None = None) -> None:
-        """Freeze `base`, and add the two thin matrices.
-
-        Their product is multiplied by alpha / rank; `generator` draws `down`.
-        """
+        """Freeze `base`, and add LoRA's matrices, whose product is scaled by alpha / rank; `generator` draws `down`."""
         super().__init__()
         if not 1 <= rank <= (rank_max := min(base.weight.shape)):
             raise ValueError(f"rank = {rank}: use 1 to {rank_max} for a layer of {tuple(base.weight.shape)}")
@@ -87,9 +84,9 @@ def adapt(
 
 
 def penalty(adapters: Mapping[str, LowRank], fisher: Mapping[str, Tensor], strength: float) -> Tensor:
-    """Return the adapters' EWC penalty as a scalar: strength * sum of importance * (scale B A)^2.
+    """Return the penalty of elastic weight consolidation (EWC): strength * sum of importance * (scale B A)^2.
 
-    It lacks the factor 1/2 that `ewc.EWC` has.
+    `fisher` has the importances. This follows the paper on EWC with LoRA; `ewc.EWC` follows the original, with 1/2.
     """
     parts = [(fisher[f"{name}.weight"] * adapter.change().square()).sum() for name, adapter in adapters.items()]
     return strength * torch.stack(parts).sum()
@@ -103,7 +100,6 @@ class PretrainedModel(PipelineModel):
     """A model of layers whose initial weights come from the file `model.base`, with adapters if the config has them."""
 
     def __init__(self, model: PipelineModel, config: Model) -> None:
-        """Wrap a model, so that each layer loads its initial weights from the file `config.base` when it is built."""
         self._model = model
         self._config = config
         self._file = WeightsFile(config.base)
@@ -117,7 +113,7 @@ class PretrainedModel(PipelineModel):
         return self._model
 
     def layers(self) -> list[LayerSpec]:
-        """Return the layers of the model; with adapters, they pass a penalty on after the activations."""
+        """Return the layers, which load their weights when built; with adapters, each also outputs the EWC penalty."""
         if not self._config.adapter_rank:
             return [
                 LayerSpec(partial(self._build_with_weights, spec), ties=spec.ties, name=spec.name, cost=spec.cost)
@@ -156,13 +152,14 @@ class PretrainedModel(PipelineModel):
 
 
 def _with_penalty(loss: LossPart) -> WithAuxiliary:
-    """Return the loss of a model whose layers are `Adapted`; its mean over the targets has their penalty once."""
+    """Return `loss` for `Adapted` layers, whose last output is the EWC penalty, which becomes an auxiliary loss."""
 
     def adapted(part: LossPart) -> LossPart:
-        return lambda output, targets: part(_as_argument(output[:-1]), targets)
+        return lambda output, targets: part(_single_or_tuple(output[:-1]), targets)
 
     parts = loss if isinstance(loss, WithAuxiliary) else WithAuxiliary(loss, {})
     auxiliary = {name: adapted(part) for name, part in parts.auxiliary.items()}
+    # The step divides by the number of targets, so the penalty is multiplied by it.
     auxiliary["adapter_loss"] = lambda output, targets: output[-1].float().sum() * targets.numel()
     return WithAuxiliary(adapted(parts.main), auxiliary)
 
@@ -185,7 +182,7 @@ class Adapted(nn.Module):
     def forward(self, x: Any) -> tuple[torch.Tensor, ...]:
         """Return the layer's activations, followed by the penalty of all layers up to this one, (1,)."""
         *parts, earlier_penalty = (x, None) if self.first else x
-        output = self.layer(_as_argument(parts))
+        output = self.layer(_single_or_tuple(parts))
         parts = list(output) if isinstance(output, tuple | list) else [output]
         has_penalty = self.training and self._strength and self._adapters  # it is no part of a held-out loss
         own_penalty = self._penalty() if has_penalty else parts[0].new_zeros(1)
@@ -226,7 +223,7 @@ def _first_uses(specs: Sequence[LayerSpec]) -> Mapping[tuple[str, str], str]:
     return {(layer, name): first.setdefault(key, f"{layer}.{name}") for layer, name, key in shared}
 
 
-def _as_argument(parts: Sequence[Any]) -> Any:
+def _single_or_tuple(parts: Sequence[Any]) -> Any:
     return parts[0] if len(parts) == 1 else tuple(parts)
 
 

@@ -50,7 +50,7 @@ class Probe:
     def first_right_cut(
         self, cuts: Sequence[PartNames], make_layer: Callable[[PartNames, str], nn.Module], setting: str
     ) -> tuple[PartNames, bool]:
-        """Return the first cut whose layers compute the model's logits, and whether they also give its loss.
+        """Return the first of the `cuts` into layers that reproduces the logits, and whether also the loss.
 
         If there is none, a ConfigError names `setting`.
         """
@@ -76,7 +76,7 @@ def separates_documents(model: Any) -> bool:
     """
     documents = torch.arange(2 * PROBE_TOKENS).view(2, -1) % model.config.get_text_config().vocab_size
     positions = torch.arange(PROBE_TOKENS).repeat(1, 2)
-    shift = torch.zeros(1, 2 * PROBE_TOKENS, 1, requires_grad=True)
+    shift = torch.zeros(1, 2 * PROBE_TOKENS, 1, requires_grad=True)  # its gradient shows which tokens had an effect
 
     def add_shift(module: nn.Module, inputs: object, embedded: torch.Tensor) -> torch.Tensor:
         return embedded + shift * torch.linspace(1, 2, embedded.shape[-1])  # a norm would undo an even one

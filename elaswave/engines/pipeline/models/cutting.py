@@ -1,10 +1,10 @@
 """Cuts a causal language model of `transformers` into layers: embedding, blocks, norm, head.
 
-Each layer is a copy of the whole model in which all other layers are replaced by modules that pass activations on. So
+Each layer runs in a *shell*, a copy of the model in which all other layers are placeholders that return their input. So
 what the model does around its blocks (masks, rotary positions, scaled logits, the routers' loss) remains its own code.
 
-The copy's list of blocks ends at the first place to which the model gives the same arguments as to the layer's block.
-In most models that is the first or second one, so a layer costs the same at any depth.
+A block's *place* is its index in the shell's list of blocks, which ends there: the first index at which the model
+passes the same arguments as at the block's true index. That is mostly 0 or 1, so a layer costs the same at any depth.
 """
 
 import contextlib
@@ -73,7 +73,7 @@ class PartNames:
     blocks: tuple[str, ...]  # in order; empty where the trunk is one layer
     after_blocks: tuple[str, ...]  # norms between the last block and the head
     head: str
-    places: Mapping[str, int] = field(default_factory=dict)  # of each block in its layer's list; empty: the whole list
+    places: Mapping[str, int] = field(default_factory=dict)  # each block's index in its shell; empty: shells list all
 
     @property
     def layers(self) -> tuple[str, ...]:
@@ -84,7 +84,10 @@ class PartNames:
         return (self.token, *self.before_blocks) if layer == self.trunk and self.blocks else (layer,)
 
     def listed_blocks(self, layer: str) -> tuple[str, ...]:
-        """Return the blocks that a layer's copy of the model lists; all but the layer itself are placeholders."""
+        """Return the blocks in a layer's shell: placeholders, then the layer itself at its index in `places`.
+
+        A layer that is no block gets one placeholder. Without `places`, every shell lists all blocks.
+        """
         if not self.places:
             return self.blocks
         return (*self.blocks[: self.places[layer]], layer) if layer in self.places else self.blocks[:1]
@@ -101,7 +104,7 @@ def find_cuts(model: Any, setting: str) -> list[PartNames]:
         with contextlib.suppress(*MODEL_ERRORS, InseparableBlocks):
             parts = name_parts(model)
             check(model, parts)
-            cuts.append(_with_places(model, parts))
+            cuts.append(_with_short_block_lists(model, parts))
     if not cuts:
         why = "cannot be cut into layers; train it whole, in a loop of your own: see docs/loop.md"
         raise ConfigError(setting, type(model).__name__, why)
@@ -109,6 +112,7 @@ def find_cuts(model: Any, setting: str) -> list[PartNames]:
 
 
 def _router_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
+    """Return the routers' load-balancing loss times the number of targets, by which the step divides again."""
     return output[1].mean() * int((targets != IGNORED_LABEL).sum())
 
 
@@ -151,16 +155,17 @@ class CutLM(PipelineModel):
     def parallel_styles(self) -> ParallelStyles:
         own = styles_of(self.whole_model)
         of_experts = {key: style for key, style in own.by_degree["expert"].items() if style in (EXPERTS, BY_EXPERT)}
-        by_degree = {"tensor": self._completed(own.by_degree["tensor"]), "expert": of_experts}
+        by_degree = {"tensor": self._extended_tp_plan(own.by_degree["tensor"]), "expert": of_experts}
         return ParallelStyles(by_degree, own.owner, may_be_unused=True)
 
-    def _completed(self, tp_plan: Mapping[str, str]) -> dict[str, str]:
-        """Add to transformers' plan what it has no words for: sequence, vocabulary and adapters."""
+    def _extended_tp_plan(self, tp_plan: Mapping[str, str]) -> dict[str, str]:
+        """Return transformers' `tp_plan` for the blocks, plus styles for LoRA, vocabulary and sequence parallelism."""
         parts = self.parts
+        # Keep only the blocks' patterns, in which `*` is a block's number. Embedding and head get their styles below.
         styles = {pattern: style for pattern, style in tp_plan.items() if "*" in pattern}
         if not styles:
             return {}
-        for pattern, style in [*styles.items()]:  # of LoRA's two matrices, one is cut like the weight
+        for pattern, style in [*styles.items()]:  # one of LoRA's matrices is sharded like the weight, one not
             styles[f"{pattern}.lora_{'B' if style in (*ROWS, SPLIT_INPUT) else 'A'}"] = REPLICATED
         token, head = map(self.whole_model.get_submodule, (parts.token, parts.head))
         if isinstance(token, nn.Embedding) and isinstance(head, nn.Linear):  # not so if PEFT has wrapped them
@@ -322,7 +327,7 @@ class ModuleLayer(ShellLayer):
         self.around = [part for part in shell.modules() if part not in inside and not isinstance(part, PassThrough)]
 
     def annotated(self, x: Any) -> Any:
-        """Return the first layer's inputs, which are still on the host, with the entry `is_plain`."""
+        """Add `is_plain`, whether the batch is neither padded nor packed, to the first layer's inputs on the host."""
         if self._has_all_blocks:  # it gets the tokens, from which a model may derive a mask of its own
             return x
         inputs = _as_mapping(x)
@@ -395,10 +400,7 @@ def _as_mapping(x: Any) -> Mapping[str, Any]:
 
 
 def set_training(model: nn.Module, mode: bool) -> None:
-    """Set a model's mode as `model.train(mode)` does, but without choosing kernels anew.
-
-    The transformers package can't choose them for a model without parameters.
-    """
+    """Set the mode as `model.train(mode)` does, but choose no kernels anew, which fails without parameters."""
     for module in model.modules():
         module.training = mode
 
@@ -418,13 +420,13 @@ def _check_nothing_between_layers(model: Any, parts: PartNames) -> None:
             raise InseparableBlocks
 
 
-def _with_places(model: Any, parts: PartNames) -> PartNames:
-    """Give each block the first place that the model treats like its own, if the model runs with fewer blocks."""
+def _with_short_block_lists(model: Any, parts: PartNames) -> PartNames:
+    """Return `parts` with `places`, so that shells list few blocks; unchanged if the model fails with such a list."""
     if parts.blocks:
         with contextlib.suppress(*MODEL_ERRORS):
             firsts: dict[object, int] = {}
-            treatments = enumerate(_treatments_of_blocks(model, parts))
-            places = [firsts.setdefault(treatment, place) for place, treatment in treatments]
+            call_keys = enumerate(_block_call_keys(model, parts))
+            places = [firsts.setdefault(key, place) for place, key in call_keys]
             shortened = replace(parts, places=dict(zip(parts.blocks, places, strict=True)))
             for name in (parts.blocks[-1], ""):
                 trunk = shell_of(model, shortened, name, {parts.blocks[-1]: PassThrough()}).base_model
@@ -434,11 +436,8 @@ def _with_places(model: Any, parts: PartNames) -> PartNames:
     return parts
 
 
-def _treatments_of_blocks(model: Any, parts: PartNames) -> list[object]:
-    """Return a key for each call of a block, which is equal where nothing but the block itself differs.
-
-    Such calls get the very same objects as arguments, and have the same options in the config.
-    """
+def _block_call_keys(model: Any, parts: PartNames) -> list[object]:
+    """Return a key for each block, equal for blocks that get the very same arguments and options of the config."""
     shell = shell_of(model, parts, "")
     calls = []
 

@@ -129,6 +129,7 @@ class GPT(PipelineModel):
         return [self._config.heads]
 
     def shard_trial(self, inputs: Any, degrees: Degrees) -> ShardTrial | None:
+        """Skip the test of the parallel plan for the built-in models; a user's subclass gets it."""
         return None if is_of_product(type(self).__module__) else super().shard_trial(inputs, degrees)
 
 

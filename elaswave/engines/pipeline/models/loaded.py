@@ -102,12 +102,13 @@ class LoadedLM(CutLM):
         return json.loads(json.dumps(description, default=lambda x: sorted(x) if isinstance(x, set) else str(x)))
 
     def _script_layer(self, name: str) -> ScriptLayer:
+        """Return the layer `name`, with the script's modules behind it and a function that makes it anew."""
         originals = [*map(self.whole_model.get_submodule, self.parts.modules_of(name))]
         cut = partial(self._cut, self.parts, name)
         return ScriptLayer(cut(), name, originals, self.whole_model, cut)
 
     def _cut(self, parts: PartNames, name: str) -> ModuleLayer:
-        """Make the layer `name`, which shares its weights with the script's model; frozen ones become buffers."""
+        """Make the layer `name` from a cut-down copy of the model; it shares the weights, frozen ones as buffers."""
         part_named = self.whole_model.get_submodule
         paths = parts.modules_of(name)
         copies = {path: copy_of(part_named(path), lambda same: same, shares_buffers=True) for path in paths}

@@ -42,7 +42,7 @@ def is_plain(inputs: Mapping[str, Any]) -> bool | None:
 
 @contextmanager
 def known_as(is_plain: bool) -> Generator[None]:
-    """Let transformers take each batch as plain, or as not plain, in this context."""
+    """Patch transformers in this context to take `is_plain` as given, instead of inspecting tensors on the GPU."""
     PLAIN_BATCHES.check()
     masking: Any = import_module("transformers.masking_utils")
     originals = masking.fast_all, masking.find_packed_sequence_indices

@@ -17,7 +17,7 @@ SETTINGS_FILES = ("tokenizer_config.json", "special_tokens_map.json")
 
 
 def _read_once[T](read: Callable[[str], T]) -> Callable[[str], T]:
-    """Keep what is read of a tokenizer for as long as its files stay as they are, as each source asks for it."""
+    """Decorate a function of a tokenizer's path to cache its last result until the tokenizer's files change."""
     kept = lru_cache(1)(lambda path, _stamps: read(path))
 
     @wraps(read)

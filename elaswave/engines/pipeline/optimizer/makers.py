@@ -49,14 +49,14 @@ def _optimizer_class(config: Optimizer) -> type[torch.optim.Optimizer]:
 
 
 def _given_arguments(config: Optimizer) -> list[str]:
-    """Return those of `ARGUMENTS` that were given. Of a stored config, which has all keys, defaults were not."""
+    """Return the `ARGUMENTS` that the user has set. A stored config has all keys, so there only non-defaults count."""
     is_stored = config.model_fields_set == Optimizer.model_fields.keys()
     given = config.model_dump(exclude_unset=True, exclude_defaults=is_stored)
     return [name for name in ARGUMENTS if name in given]
 
 
 def _arguments_for(kind: Callable[..., object], config: Optimizer) -> dict[str, Any]:
-    """Return the arguments that given settings mean to an optimizer's class; for all others it has its own defaults."""
+    """Return the keyword arguments for the optimizer class `kind`: the settings that the user gave and it takes."""
     parameters = signature_of(kind).parameters
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     given = {name: getattr(config, name) for name in _given_arguments(config)}
@@ -98,7 +98,7 @@ def _check_options(
 
 
 def check_squares(config: Config) -> None:
-    """Raise ConfigError unless a micro-batch is one sample, for its squared gradient, and no step is skipped."""
+    """Raise ConfigError unless per-sample squared gradients work: micro-batches of one sample, no skipped steps."""
     config.training.refuse_skipping("this optimizer counts the steps of its tasks itself, so none can be skipped")
     size = config.training.micro_batch_size
     if size != 1:

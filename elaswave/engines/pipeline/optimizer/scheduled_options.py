@@ -1,6 +1,6 @@
 """Finds the options that a scheduler gives an optimizer's groups in any step.
 
-A scheduler of torch can only step on. So its state is noted now and then, and survivors, new workers and resumed runs
+A scheduler of torch can only step forward. So its state is saved at times, and survivors, new workers and resumed runs
 go on from a recent one. Without such a state, it is run from step 1, which gives the same bits.
 """
 
@@ -58,7 +58,7 @@ class ScheduledOptions:
         self._job_step = job_step
         self._states = dict[int, State]()  # by step
         self._restart()
-        self._twin = self._scheduler
+        self._twin = self._scheduler  # a second instance, never stepped, shows what all instances share
         self._restart()
         total = getattr(self._scheduler, "total_steps", None)
         if isinstance(total, int) and total + 1 < steps:  # the scheduler doesn't step after the last step
@@ -71,8 +71,8 @@ class ScheduledOptions:
     def at(self, step: int) -> Options:
         """Return the options of all groups in a step, running the scheduler from the nearest earlier state."""
         is_forgotten = step <= self._step - len(self._recent)
-        if is_forgotten or (step > self._step + STEPS_KEPT and self._newest_state(step) > self._step):
-            self._go_to(self._newest_state(step))
+        if is_forgotten or (step > self._step + STEPS_KEPT and self._last_saved_step(step) > self._step):
+            self._go_to(self._last_saved_step(step))
         if hasattr(self._scheduler, "jump") and step > self._step + 1:  # then it needn't go through all steps before
             self._scheduler.jump(step - 1)
             self._step = step - 1
@@ -85,12 +85,12 @@ class ScheduledOptions:
     def scheduler_at(self, step: int) -> Any:
         """Return the scheduler as it is in a step, until the next call."""
         if step < self._step:
-            self._go_to(self._newest_state(step))
+            self._go_to(self._last_saved_step(step))
         self.at(step)
         return self._scheduler
 
     def set_scheduler(self, scheduler: Any, step: int) -> None:
-        """Give a scheduler of this schedule the state of a step; the objects in it stay, if all can be read."""
+        """Put the script's `scheduler` into its state at `step`: in place if possible, or else by a deep copy."""
         source = self.scheduler_at(step)
         no_groups: Any = SimpleNamespace(param_groups=())
         state = state_of(no_groups, source, self._twin)
@@ -100,10 +100,10 @@ class ScheduledOptions:
 
     def known_step(self, step: int) -> int:
         """Return the step of the state that `state_for` gives, or 0 if there is none."""
-        return self._newest_state(step - STEPS_KEPT)
+        return self._last_saved_step(step - STEPS_KEPT)
 
     def state_for(self, step: int) -> str:
-        """Return a text from which another process soon gets the options around a step; empty if there is none."""
+        """Return, as JSON, a saved state from which another process can soon reach `step`; empty if there is none."""
         known = self.known_step(step)
         return json.dumps([self._identity, known, self._states[known]]) if known else ""
 
@@ -114,21 +114,22 @@ class ScheduledOptions:
             if identity == self._identity and type(step) is int and step > 0 and state:
                 self._states[step] = state
 
-    def _newest_state(self, step: int) -> int:
+    def _last_saved_step(self, step: int) -> int:
+        """Return the latest step up to `step` whose state is saved; 0 if there is none."""
         return max((known for known in self._states if known <= step), default=0)
 
     def _state(self) -> State:
         """Return the scheduler's present state; None if it needs none, or if that can't be read."""
         return None if hasattr(self._scheduler, "jump") else state_of(self._optimizer, self._scheduler, self._twin)
 
-    def _note_state(self) -> None:
-        """Keep the present state if the job may soon need it, and drop those that it has left behind."""
+    def _save_state(self) -> None:
+        """Save the scheduler's state if it is near the job's step, and drop saved states that no longer are."""
         needed = range(self._job_step() - STEPS_BEHIND_MAX, self._job_step() + STEPS_KEPT + 1)
         if self._step in needed and (state := self._state()):
             self._states = {step: self._states[step] for step in self._states if step in needed} | {self._step: state}
 
     def _go_to(self, step: int) -> None:
-        """Make a new scheduler with the state of a step; it begins with step 1 if it can't take that, or for 0."""
+        """Make a new scheduler with the state saved at `step`; it stays at step 1 if `step` is 0, or loading fails."""
         self._restart()
         if step and set_state(self._optimizer, self._scheduler, self._twin, self._states[step]):
             self._step = step
@@ -162,7 +163,7 @@ class ScheduledOptions:
             raise self._refuse(why) from error
         self._step += 1
         if self._step % STEPS_KEPT == 0:
-            self._note_state()
+            self._save_state()
 
     def _refuse(self, why: str) -> ConfigError:
         return ConfigError("schedule", type(self._scheduler).__name__, why)

@@ -75,7 +75,7 @@ def _set_parts(thing: Any, present: Any, wanted: Any) -> None:
 
 
 def _parts_of(thing: Any) -> Mapping[str, Any]:
-    """Return all that an object holds, by name; raise an error if it may hold more."""
+    """Return all that a container, function or object holds, by name; raise an error if it may have hidden state."""
     match thing:
         case list() | tuple():
             return {str(index): part for index, part in enumerate(thing)}

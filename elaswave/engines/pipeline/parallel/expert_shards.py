@@ -19,7 +19,7 @@ NORMAL_BLOCK = 16  # torch draws normal numbers in such blocks, so it draws the 
 
 
 def needed_shards(weights: Mapping[str, torch.Tensor]) -> dict[str, WeightShard]:
-    """Return, for those weights of which only some experts need values, the weight shard with these."""
+    """Return, by name, this rank's shard of each weight of experts; empty unless `NEEDED_EXPERTS` is set."""
     shard_of = NEEDED_EXPERTS.get()
     return {name: part for name, weight in weights.items() if shard_of and (part := shard_of(name, weight.shape))}
 
@@ -35,6 +35,7 @@ class OwnExperts(TorchDispatchMode):
         self._parts = {(weight.data_ptr(), weight.shape): part for weight, part in parts.items()}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Clone or fill only this rank's experts of a listed weight; the others' random numbers are discarded."""
         named = kwargs or {}
         whole = args[0] if args and isinstance(args[0], torch.Tensor) else None
         if whole is None or func.is_view or not (part := self._parts.get((whole.data_ptr(), whole.shape))):

@@ -1,4 +1,4 @@
-"""The exchanges within a group of workers that compute every layer together; see `base.degrees`.
+"""The collectives (*exchanges*) of tensor and expert parallelism within a group of workers; see `base.degrees`.
 
 Sums and rows are in order of rank. All exchanges are batches of sends and receives, so no backend adds anything.
 
@@ -60,7 +60,7 @@ class ModelParallelGroup:
 
     @contextmanager
     def alone(self) -> Generator[None]:
-        """Exchange nothing in this context: for trials that a newcomer makes and the others don't. Only shapes hold."""
+        """Skip communication in this context, for trials that only a new worker runs. Only the shapes are right."""
         shift = self._shift
         self._shift = None
         try:
@@ -78,7 +78,7 @@ class ModelParallelGroup:
         return x.narrow(dim, entries.start, len(entries))
 
     def share_of(self, loss: torch.Tensor) -> torch.Tensor:
-        """Return the loss, with this rank's share of its gradient."""
+        """Return the loss unchanged, but divide its gradient by the number of tensor-parallel ranks."""
         return Collective.apply(loss, torch.Tensor.detach, lambda gradient: gradient / self.tensor)
 
     def all_gather(self, part: torch.Tensor, dim: int, length: int) -> torch.Tensor:
@@ -106,18 +106,18 @@ class ModelParallelGroup:
         self._exchange(peers, parts, addends)
         return reduce(torch.add, others, first.float() if len(others) > 1 else first).to(x.dtype)  # rounded once
 
-    def _exchange(self, peers: range, outgoing: Sequence[torch.Tensor], places: Sequence[torch.Tensor]) -> None:
-        """Send a tensor to each of these ranks, which include this one, and fill a place with one from each."""
+    def _exchange(self, peers: range, outgoing: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]) -> None:
+        """Run an all-to-all among `peers`, which include this rank: send `outgoing[i]`, receive into `outputs[i]`."""
         sends = {peer: tensor.contiguous() for peer, tensor in zip(peers, outgoing, strict=True)}
         kept = sends.pop(self.rank)
-        receives = {peer: place.contiguous() for peer, place in zip(peers, places, strict=True) if peer in sends}
+        receives = {peer: output.contiguous() for peer, output in zip(peers, outputs, strict=True) if peer in sends}
         if self._shift is None:
-            receives = {peer: torch.zeros_like(place) for peer, place in receives.items()}
+            receives = {peer: torch.zeros_like(output) for peer, output in receives.items()}
         else:
             self._shift([(peer, tensor.detach()) for peer, tensor in sends.items()], [*receives.items()])
-        for peer, place in zip(peers, places, strict=True):
-            if (arrived := receives.get(peer, kept)) is not place:
-                place.copy_(arrived)
+        for peer, output in zip(peers, outputs, strict=True):
+            if (arrived := receives.get(peer, kept)) is not output:
+                output.copy_(arrived)
 
     # -- among all ranks ---------------------------------------------------------------------------------------
 
@@ -144,15 +144,15 @@ class ModelParallelGroup:
         arriving = table[:, 0].tensor_split(self.size, 1)[self.rank]  # by rank and own expert
         sent, received = self._read_sizes(table)
 
-        def there(rows: torch.Tensor, index: torch.Tensor = order) -> torch.Tensor:
+        def dispatch(rows: torch.Tensor, index: torch.Tensor = order) -> torch.Tensor:
             return self._all_to_all(sent, received, rows[index])
 
-        def back(rows: torch.Tensor) -> torch.Tensor:
+        def combine(rows: torch.Tensor) -> torch.Tensor:
             return self._all_to_all(received, sent, rows)[inverse]
 
         # 2. Move the rows. Autograd's gradient of an index is slower, and adds a token's rows in no fixed order.
         rows = Collective.apply(
-            hidden, partial(there, index=tokens), lambda x: back(x).unflatten(0, chosen.shape).sum(1)
+            hidden, partial(dispatch, index=tokens), lambda x: combine(x).unflatten(0, chosen.shape).sum(1)
         )
         experts = torch.arange(arriving.numel(), device=rows.device) % arriving.shape[1]
         experts = experts.repeat_interleave(arriving.flatten(), output_size=len(rows))[:, None]
@@ -160,13 +160,13 @@ class ModelParallelGroup:
         if is_idle:  # a row of zeros keeps this rank in the backward pass, where the others wait for it
             rows, experts = (functional.pad(x, (0, 0, 0, 1)) for x in (rows, experts))
         results = own_experts(rows, experts, rows.new_ones(len(rows), 1))
-        returned = Collective.apply(results[:0] if is_idle else results, back, there)
+        returned = Collective.apply(results[:0] if is_idle else results, combine, dispatch)
         return (returned.unflatten(0, chosen.shape) * weights[..., None]).sum(1).to(hidden.dtype)
 
     def _read_sizes(self, table: torch.Tensor) -> tuple[list[int], list[int]]:
-        """Return how many rows go to each rank, and come from it. The host waits for all routers here.
+        """Return the all-to-all's split sizes, (sent, received), from all ranks' token counts; this blocks the host.
 
-        An aborted exchange leaves arbitrary values, which must not become sizes; the complements reveal them.
+        An aborted exchange leaves garbage, which must not become sizes, so each count comes with its bitwise NOT.
         """
         rows = table.cpu().tolist()
         is_damaged = any(complements != [~count for count in counts] for counts, complements in rows)

@@ -54,7 +54,7 @@ class ParallelPlan:
         return style
 
     def _matching_keys(self, name: str) -> list[str]:
-        """Return the keys of `styles` that name something. Plain ones are looked up, as each block has its own."""
+        """Return the keys of `styles` that match `name`. Keys without `*` are looked up, as there is one per block."""
         plain = [name] if name in self.styles else []
         return [*plain, *(key for key, pattern in self._patterns.items() if pattern.fullmatch(name))]
 

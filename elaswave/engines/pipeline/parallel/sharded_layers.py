@@ -54,10 +54,11 @@ class ShardedLayers(Layers):
                 self._gives_own_logits = True
 
     def _by_shard(self, by_whole: Mapping[int, Any]) -> dict[int, Any]:
+        """Re-key a dict from indices of whole parameters to the indices of all their shards."""
         return {index: by_whole[source] for index, source in enumerate(self._sources) if source in by_whole}
 
     def _shards_of(self, source: int) -> dict[tuple[int, int], WeightShard | None]:
-        """Return a parameter's shards by who holds them, as in `Profile.weight_shards`; None stands for all of it."""
+        """Return the shards of the whole parameter `source`, by (degree, rank); `{UNCUT: None}` if it is replicated."""
         parameter = self.whole.parameter_table.parameters[source]
         degrees = self.degrees
         names = [f"{self.names[number]}.{name}" for number, name in parameter.uses]
@@ -74,7 +75,7 @@ class ShardedLayers(Layers):
         return {(part.degree, index): part._replace(rank=index) for index in range(part.degree)}
 
     def _lay_out(self) -> None:
-        """Make the table: first the old units with what is not sharded, then a unit for each shard of an old one."""
+        """Build the sharded parameter table: each unit's replicated parameters, then a new unit per unit and shard."""
         table = self.whole.parameter_table
         units = {(unit, UNCUT): [] for unit in range(len(table.layers_by_unit))} | grouped(
             ((parameter.unit, holders), (source, part))
@@ -123,7 +124,7 @@ class ShardedLayers(Layers):
             raise ConfigError("parallelism", str(self.degrees), f"the model {why}")
 
     def enter(self, rank: int) -> None:
-        """Set this worker's rank in its group, and let the table's layers name its weight shards."""
+        """Set this worker's rank in its group, point each layer at that rank's shards, and salt its random seeds."""
         self.group.rank = rank
         table = self.parameter_table
         own_units = {unit for unit, (degree, index) in enumerate(self._weight_shards) if rank % degree == index}
@@ -166,6 +167,7 @@ class ShardedLayers(Layers):
             return self.whole.build_for_computation(number, torch.float32)
 
     def sharder(self, number: int) -> LayerSharder:
+        """Return layer `number`'s sharder. Activations cross a border as sequence shards if either side uses them."""
         is_last = number == self.num_layers - 1
         before, own, after = map(self._is_sequence_parallel, (number - 1, number, number + 1))
         borders = Borders(

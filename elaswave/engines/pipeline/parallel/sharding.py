@@ -48,25 +48,25 @@ class Borders(NamedTuple):
     gives_own_logits: bool = False  # where gradients are computed; the loss then needs no others
 
 
-def _first(value: Any) -> torch.Tensor:
+def _hidden_states(value: Any) -> torch.Tensor:
     """Return the hidden states in a module's input or output."""
     return value[0] if isinstance(value, tuple) else value
 
 
-def _moved(move: Move, value: Any) -> Any:
+def _map_hidden(move: Move, value: Any) -> Any:
     """Return a module's input or output with `move` applied to its hidden states."""
     return (move(value[0]), *value[1:]) if isinstance(value, tuple) else move(value)
 
 
 class _Swap(nn.Module):
-    """Takes a block's place in its shell, and calls the block with a sequence shard instead of the stand-in.
+    """Replaces a block in its shell: calls it with the sequence shard, while the shell sees a full-size stand-in.
 
     Attributes:
         sequence_shards: the block's input until it has run, and then its output.
     """
 
     def __init__(self, group: ModelParallelGroup | None, block: nn.Module) -> None:
-        """Wrap a block; `group` is given if it has routers, which then count the tokens of a sequence shard."""
+        """Wrap a block; `group` is given if it has routers, which then count only the tokens of the sequence shard."""
         super().__init__()
         self.block = block
         self.sequence_shards: list[torch.Tensor] = []
@@ -78,12 +78,12 @@ class _Swap(nn.Module):
             counted = self._group.own_part(mask.flatten(), 0)
             COUNTED_TOKENS.set(counted if len(counted) else None)  # the layer resets it
         output = self.block(self.sequence_shards.pop(), *others, **named)
-        self.sequence_shards.append(_first(output))
-        return _moved(lambda _: stand_in, output)
+        self.sequence_shards.append(_hidden_states(output))
+        return _map_hidden(lambda _: stand_in, output)
 
 
 class LayerSharder:
-    """Shards one copy of a layer, and makes its exchanges."""
+    """Shards one copy of a layer, and wraps its modules' `forward` with the collectives that they need."""
 
     def __init__(self, name: str, plan: ParallelPlan, group: ModelParallelGroup, borders: Borders) -> None:
         self._name = name
@@ -98,21 +98,21 @@ class LayerSharder:
         return {module: self._plan.style_of(path) for path, module in layer.named_modules(prefix=self._name)}
 
     def _linear_in(self, module: nn.Module, style: str) -> nn.Linear:
-        """Return the linear module that a style of rows means, which may lie under an adapter."""
+        """Return the `nn.Linear` of a row-parallel module, which may lie under an adapter."""
         for part in module.modules():
             if isinstance(part, nn.Linear):
                 return part
         raise ConfigError("model", f"layer {self._name}", f"only an nn.Linear can have the style {style}")
 
     def defer_row_biases(self, layer: nn.Module) -> Wrappers:
-        """Yield wrappers that leave the bias out of products by rows."""
+        """Yield wrappers that leave the bias out of row-parallel linear layers; `_row_parallel` adds it once."""
         for module, style in self._styles_in(layer).items():
             if style in (*ROWS, SPLIT_INPUT):
                 linear = self._linear_in(module, style)
                 yield linear, partial(split_backward.product_with, linear)
 
     def shard(self, layer: nn.Module) -> Wrappers:
-        """Give a layer this rank's shards in place of its weights, which stay as they are, and yield its exchanges."""
+        """Replace a layer's weights by copies of this rank's shards, and yield the wrappers with its collectives."""
         styles = self._styles_in(layer)
         for module, style in styles.items():
             yield from self._exchanges_of(module, style, layer)
@@ -121,11 +121,11 @@ class LayerSharder:
             self._shell_layer = layer
             if self._is_sequence_parallel:
                 swap = layer.wrap_module(partial(_Swap, self._group if EXPERTS in styles.values() else None))
-                yield layer, partial(self._past_shell, swap)
+                yield layer, partial(self._bypass_shell, swap)
         if self._is_sequence_parallel:
             yield from self._gathers_for_children(layer, styles, is_mixture=False)
         if self._group.tensor > 1:
-            yield layer, self._between_borders
+            yield layer, self._convert_at_borders
 
     def _shard_weights(self, layer: nn.Module) -> None:
         """Replace parameters and buffers, among which are frozen weights, by new ones with this rank's shards."""
@@ -140,10 +140,10 @@ class LayerSharder:
                 table[key] = replaced.setdefault(whole, new)
 
     def _exchanges_of(self, module: Any, style: str, layer: nn.Module) -> Wrappers:
-        """Yield the wrapper that a module's style asks for, while it has its whole weights."""
+        """Yield the wrapper with the collective for a module's `style`. Its weights must not be sharded yet."""
         group = self._group
         if style in (*ROWS, SPLIT_INPUT):
-            yield module, partial(self._through_rows, self._linear_in(module, style), style == SPLIT_INPUT)
+            yield module, partial(self._row_parallel, self._linear_in(module, style), style == SPLIT_INPUT)
         elif style == GATHERED:
             yield layer if self._borders.gives_own_logits else module, partial(self._gather_columns, len(module.weight))
         elif style == EMBEDDING:
@@ -162,7 +162,10 @@ class LayerSharder:
     def _gathers_for_children(
         self, parent: nn.Module, styles: Mapping[nn.Module, str], *, is_mixture: bool
     ) -> Wrappers:
-        """Give all tokens to the submodules that need them, or that may mix tokens, as Mamba's do."""
+        """Yield wrappers that all-gather the sequence for children that have sharded matrices, or may mix tokens.
+
+        Any child with submodules may mix tokens, as Mamba's does, except within a mixture of experts (`is_mixture`).
+        """
         for child in parent.children():
             style = styles[child]
             inside = {styles[part] for part in child.modules()}
@@ -175,34 +178,39 @@ class LayerSharder:
 
     # -- sequence shards -------------------------------------------------------------------------------------------
 
-    def _all_tokens(self) -> tuple[int, ...]:
+    def _full_shape(self) -> tuple[int, ...]:
+        """Return the (batch, sequence) of all tokens; refuse a call after the layer's forward has ended."""
         if self._shape is None:
             raise ConfigError("model", f"layer {self._name}", OWN_CHECKPOINT)
         return self._shape
 
     def _shard_of(self, x: torch.Tensor) -> torch.Tensor:
+        """Return this rank's sequence shard of `x`, as (1, own tokens, width)."""
         return self._group.own_part(x.reshape(1, -1, x.shape[-1]), 1)
 
     def _whole_of(self, sequence_shard: torch.Tensor) -> torch.Tensor:
-        shape = self._all_tokens()
+        """All-gather the sequence shards into (batch, sequence, width)."""
+        shape = self._full_shape()
         return self._group.all_gather(sequence_shard.flatten(0, -2), 0, prod(shape)).view(*shape, -1)
 
     def _scatter_sequence(self, value: Any) -> Any:
-        self._shape = tuple(_first(value).shape[:-1])
+        """Keep this rank's sequence shard of the hidden states and routers' logits, and record the full shape."""
+        self._shape = tuple(_hidden_states(value).shape[:-1])
         value = self._with_routers(partial(self._group.own_part, dim=1), value)
-        return _moved(lambda x: self._shard_of(x).clone(), value)  # a view would keep all tokens alive
+        return _map_hidden(lambda x: self._shard_of(x).clone(), value)  # a view would keep all tokens alive
 
     def _gather_sequence(self, value: Any) -> Any:
-        gather = partial(self._group.all_gather, dim=1, length=prod(self._all_tokens()))
-        return _moved(self._whole_of, self._with_routers(gather, value))
+        gather = partial(self._group.all_gather, dim=1, length=prod(self._full_shape()))
+        return _map_hidden(self._whole_of, self._with_routers(gather, value))
 
     def _with_routers(self, move: Move, value: Any) -> Any:
+        """Apply `move` to the routers' logits in a layer's input or output, if it has any."""
         return value if self._shell_layer is None else self._shell_layer.map_router_logits(move, value)
 
     # -- in place of `forward` -------------------------------------------------------------------------------------
 
-    def _between_borders(self, forward: Forward, x: Any) -> Any:
-        """Call the layer, and convert its input and output where it computes otherwise than the border has them."""
+    def _convert_at_borders(self, forward: Forward, x: Any) -> Any:
+        """Call the layer, gathering or scattering the sequence before and after it as its `Borders` require."""
         takes_shard, gives_shard, _ = self._borders
         x, self._shape = x if takes_shard else (x, None)
         try:
@@ -215,14 +223,14 @@ class LayerSharder:
         finally:
             self._shape = None
 
-    def _past_shell(self, swap: _Swap, forward: Forward, x: Any) -> Any:
-        """Show the model around a block a stand-in for all tokens, from whose shape it makes masks and ranks."""
-        sequence_shard = _first(x)
+    def _bypass_shell(self, swap: _Swap, forward: Forward, x: Any) -> Any:
+        """Hand the sequence shard straight to the block; its shell gets zeros of the full shape, to make masks from."""
+        sequence_shard = _hidden_states(x)
         swap.sequence_shards.append(sequence_shard)
         output = forward(
-            _moved(lambda _: sequence_shard.new_zeros(()).expand(*self._all_tokens(), sequence_shard.shape[-1]), x)
+            _map_hidden(lambda _: sequence_shard.new_zeros(()).expand(*self._full_shape(), sequence_shard.shape[-1]), x)
         )
-        return _moved(lambda _: swap.sequence_shards.pop(), output)
+        return _map_hidden(lambda _: swap.sequence_shards.pop(), output)
 
     def _on_all_tokens(self, gives_shard: bool, forward: Forward, /, *arguments: Any, **named: Any) -> Any:
         """Call a module with all tokens in place of the sequence shard that is its first argument."""
@@ -236,10 +244,10 @@ class LayerSharder:
             is_whole = x.shape[:-1] == self._shape  # unless a product by rows has scattered it
             return (self._shard_of(x) if is_whole else x).reshape(*sequence_shard.shape[:-1], x.shape[-1])
 
-        return _moved(as_given, output) if gives_shard else output
+        return _map_hidden(as_given, output) if gives_shard else output
 
-    def _through_rows(self, linear: nn.Linear, splits_input: bool, forward: Forward, x: torch.Tensor) -> torch.Tensor:
-        """Sum the ranks' products, and add the bias once."""
+    def _row_parallel(self, linear: nn.Linear, splits_input: bool, forward: Forward, x: torch.Tensor) -> torch.Tensor:
+        """Compute a row-parallel linear layer: sum the ranks' partial outputs, then add the bias once."""
         group = self._group
         part = forward(group.own_part(x, -1) if splits_input else x)
         total = (
@@ -248,12 +256,13 @@ class LayerSharder:
         return total if linear.bias is None else total + linear.bias
 
     def _gather_columns(self, length: int, forward: Forward, x: Any) -> Any:
+        """All-gather a column-parallel output, unless the training's loss works on this rank's part of the logits."""
         if self._borders.gives_own_logits and torch.is_grad_enabled():
             return forward(x)
-        return _moved(partial(self._group.all_gather, dim=-1, length=length), forward(x))
+        return _map_hidden(partial(self._group.all_gather, dim=-1, length=length), forward(x))
 
     def _through_experts(self, num_experts: int, forward: Forward, *arguments: Any, **named: Any) -> torch.Tensor:
-        """Send tokens to their experts; of those that several ranks have, each sends a part."""
+        """Run the experts. Where tensor-parallel ranks have the same tokens, each dispatches only its part."""
         group = self._group
         given = (*arguments, *named.values())
         if self._is_sequence_parallel or group.tensor == 1:
@@ -262,8 +271,8 @@ class LayerSharder:
         return group.all_gather(part, 0, len(given[0]))
 
     def _through_dropout(self, dropout: KeyedDropout, forward: Forward, x: torch.Tensor) -> torch.Tensor:
-        """Drop from a sequence shard what one worker would drop from its tokens."""
-        shape = self._all_tokens()
+        """Apply dropout to a sequence shard with its slice of the mask that a single worker would draw."""
+        shape = self._full_shape()
         is_shard = x.shape[:-1].numel() == len(self._group.own_range(prod(shape)))
         if not (is_shard and dropout.training and dropout.p and dropout.streams):
             return forward(x)

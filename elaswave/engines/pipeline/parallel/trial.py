@@ -41,6 +41,7 @@ class Lockstep:
         self._posted: dict[int, dict[int, torch.Tensor]] = {}
 
     def _shift(self, rank: int, sends: Messages, receives: Messages) -> None:
+        """Emulate `Group.shift` for one rank: post its sends, and copy what it receives once all ranks have posted."""
         self._posted[rank] = dict(sends)
         self._barrier.wait()
         for peer, tensor in receives:
@@ -48,7 +49,7 @@ class Lockstep:
         self._barrier.wait()
 
     def run[T](self, work: Callable[[int], T]) -> list[T]:
-        """Call `work` for each rank, and return the results."""
+        """Call `work(rank)` in a thread for each rank, and return the results; one's failure aborts the others."""
 
         def run_rank(rank: int) -> T:
             try:
@@ -59,7 +60,7 @@ class Lockstep:
 
         with ThreadPoolExecutor(len(self.groups)) as threads:
             calls = [threads.submit(run_rank, rank) for rank in range(len(self.groups))]
-        # The cause of a failure comes before its echoes.
+        # Raise the real error, not the BrokenBarrierError that it has caused in the other ranks.
         return [call.result() for call in sorted(calls, key=lambda x: isinstance(x.exception(), BrokenBarrierError))]
 
 
@@ -85,7 +86,7 @@ def compare_shards(
 
 
 def _kind_of(name: str, layer: nn.Module, plan: ParallelPlan) -> str:
-    """Describe a layer's modules, switches and styles; not its numbers, among which is its place in the model."""
+    """Return a key that layers alike in modules, flags and styles share; it omits numbers, such as a layer's index."""
     switches = {path: value for path, value in attributes_of(layer).items() if isinstance(value, bool | str)}
     paths = dict((*layer.named_modules(prefix=name), *layer.named_parameters(prefix=name)))
     return repr((layer, switches, [plan.style_of(path) for path in paths]))

@@ -30,7 +30,7 @@ def look_up(
 
 
 def loss_by_parts(loss: LossPart, group: ModelParallelGroup, vocabulary: int) -> LossPart | None:
-    """Return a model's loss for the logits of one rank; None for a loss that may need all of them."""
+    """Return a vocabulary-parallel version of `loss`, for one rank's logits; None if it may need all logits."""
     parts = loss if isinstance(loss, WithAuxiliary) else WithAuxiliary(loss, {})
     if parts.main is not next_token_loss or parts.auxiliary.keys() - {"router_loss", "z_loss"}:
         return None
@@ -43,7 +43,7 @@ def loss_by_parts(loss: LossPart, group: ModelParallelGroup, vocabulary: int) ->
 def _cross_entropy(
     group: ModelParallelGroup, vocabulary: int, output: HeadOutput, targets: torch.Tensor
 ) -> torch.Tensor:
-    """Return the summed loss, for which the ranks exchange two numbers of each token."""
+    """Return the summed vocabulary-parallel cross entropy; ranks exchange each token's logsumexp and target logit."""
     if not torch.is_grad_enabled():  # an evaluation has all logits, as it also needs the likeliest token
         return next_token_loss(output, targets)
     is_ignored = targets == IGNORED_LABEL
@@ -57,7 +57,7 @@ def _cross_entropy(
 def _of_normalizers(
     group: ModelParallelGroup, loss: LossPart, output: HeadOutput, targets: torch.Tensor
 ) -> torch.Tensor:
-    """Compute a loss that needs only the logits' `logsumexp`, which is that of the ranks' own ones."""
+    """Compute a loss that needs only the logits' logsumexp, as the z-loss, by passing the ranks' ones as logits."""
     normalizers = logits_in(output).float().logsumexp(-1, keepdim=True)
     return loss(group.all_gather(normalizers, -1, group.tensor), targets)
 
