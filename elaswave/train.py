@@ -3,14 +3,14 @@
 import os
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from elaswave.base.log import log
 from elaswave.launch import start
 
 if TYPE_CHECKING:
     from elaswave.config import Config
-    from elaswave.core.member import Probe
+    from elaswave.core.member import Member, Probe
     from elaswave.run.events import Recorder
 
 
@@ -75,6 +75,7 @@ def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | No
         job.member.checkpoints.keep_last_step()
         check_size(config, is_on_cpu=job.member.device_kind == "cpu")
         layers = build_model(config.model, config.training.seed)
+        _keep_model(config, layers, job.member)
         tasks = OpenTasks(config, current_run_folder(), _tell_once)
         model = job.pipeline(layers, tasks.dataset)
         later = LaterData(job.member, model, tasks)
@@ -86,6 +87,18 @@ def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | No
                     model.forward_backward(attempt.micro_batches)
                     optimizer.step()
         return job.loss
+
+
+def _keep_model(config: Config, model: Any, member: Member) -> None:
+    """Let checkpoints have the files of a model of transformers, and name what the job doesn't train of it."""
+    if config.model.name == "transformers":
+        from elaswave.engines.pipeline.models.kept_files import files_to_save
+        from elaswave.launch.worker.arrival import starts_as_main
+        from elaswave.run.telling import tell_warning
+
+        member.checkpoints.model_files = files_to_save(config, model.first_weights.files)
+        if model.untrained and starts_as_main():
+            tell_warning(member.recorder, model.untrained)
 
 
 def _tell_once(line: str) -> None:

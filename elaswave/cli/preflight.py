@@ -58,7 +58,7 @@ def check_torch(command: Sequence[str]) -> None:
 def check_config(config: Config) -> None:
     """Raise ConfigError for what would make every worker fail: missing data or packages, a wrong device or model."""
     if config.data.tokenizer and not sources.uses_model_tokenizer(config):
-        check_file("data.tokenizer", config.data.tokenizer)
+        check_file("data.tokenizer", sources.tokenizer_file(config))
     for source in sources.file_sources(config):
         _check_source(config, source)
     check_device(config)

@@ -1,6 +1,7 @@
 """Settings that determine the results of a run: the model, its data, the steps and the optimizer."""
 
 from enum import StrEnum
+from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import Field, JsonValue, SerializerFunctionWrapHandler, model_serializer, model_validator
@@ -44,6 +45,8 @@ class Model(Section):
     `name`, sizes, vocabulary and tokenizer follow from it."""
     revision: Annotated[str, OF_TRANSFORMERS] = ""
     """Branch, tag or commit of a model on the Hub; empty: the newest. A training keeps its first commit."""
+    config: Annotated[dict[str, JsonValue], OF_TRANSFORMERS] = Field(default_factory=dict)
+    """Overrides keys of the model's config.json, such as `rope_parameters.rope_theta`."""
     lora: Annotated[
         dict[str, JsonValue] | None,
         ReadBy(Reader.TRANSFORMERS, Reader.OWN_MODEL, hint="set model.adapter_rank instead"),
@@ -77,6 +80,19 @@ class Model(Section):
     """Factor on the output of the adapters."""
     adapter_hold: Annotated[float, Field(ge=0), OF_ADAPTERS] = 0.0
     """Strength of the penalty on adapters that change important weights of `base`; 0: none."""
+
+    _kept_folder: Path | None = None
+
+    @property
+    def kept_folder(self) -> Path | None:
+        """The job's own copy of the model's config and tokenizer, if it has one."""
+        return self._kept_folder
+
+    def kept_in(self, folder: Path, config: dict[str, Any]) -> Self:
+        """Return these settings for a job's copy of the model's files, whose config.json has these values."""
+        model = self.model_copy(update={"config": config})
+        model._kept_folder = folder
+        return model
 
     @classmethod
     def _is_choice(cls, key: str, word: str) -> bool:

@@ -18,7 +18,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,9 +29,10 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.reports import gather_json
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import CheckpointWriter, Patience
+from elaswave.core.earlier_stages import EarlierStages
 from elaswave.core.identity import former_script_digests, script_digest, versions
 from elaswave.core.member_core import MemberCore
-from elaswave.core.same_training import optimizer_settings
+from elaswave.core.same_training import optimizer_settings, script_arguments
 from elaswave.core.wrong_results import LEFT_OUT_FILE, note_left_out
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, may_differ, short_path
@@ -44,7 +45,7 @@ from elaswave.run.telling import is_followed, tell_warning
 from elaswave.state.checkpoint import folders, other_places, pruning
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
-from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, changed_code, read_manifest
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, changed_code, digest_of_bytes, read_manifest
 
 OWN_NAMES = ("step-", "training-", ".")
 """Name prefixes of the job's own files in its folder, where the script may save, too. Restarted workers must find
@@ -79,6 +80,7 @@ class Checkpoints(CheckpointWriter):
         stop_estimate: how long it takes to stop and save.
         keeps_only_last: checkpoints are off, but the step at which the job ends is saved.
         code: the digests of the script and of the model's structure; see `Manifest.code`.
+        model_files: what each checkpoint has of a config's model beside its weights, by name.
     """
 
     def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder) -> None:
@@ -98,6 +100,8 @@ class Checkpoints(CheckpointWriter):
             self._job_folder = run_folder / folders.LAST_SUBFOLDER
         self._is_in_run_folder = is_only_last or not self._config.folder
         self.code = {"script": script} if (script := script_digest(os.environ)) else {}
+        self.model_files: Mapping[str, bytes] = {}
+        self.earlier_stages = EarlierStages(run_folder, recorder)
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False
@@ -272,7 +276,13 @@ class Checkpoints(CheckpointWriter):
             code=self.code,
             is_milestone=self.is_milestone(step),
             left_out=outages.attempt((self._run_folder / LEFT_OUT_FILE).read_text, "") if self._run_folder else "",
+            files=self._digests_of_model,
+            arguments=script_arguments(),
         )
+
+    @cached_property
+    def _digests_of_model(self) -> dict[str, str]:
+        return {name: digest_of_bytes(content) for name, content in self.model_files.items()}
 
     # -- whose checkpoints they are --------------------------------------------------------------------------------
 
@@ -296,7 +306,7 @@ class Checkpoints(CheckpointWriter):
 
     def _check_start_over(self) -> None:
         """Raise ConfigError if `auto` has passed over the run before for an edit, or as it searches another folder."""
-        if self._config.folder and self.are_on:
+        if (self._config.folder and self.are_on) or (self._config.init and not self._config.folder):
             return
         skipped = next(folders.candidates(folders.AUTO, "", self._run_folder), None)
         if skipped is None:
@@ -615,7 +625,7 @@ def agree_on_origin(member: MemberCore, origin: Path | None) -> Path | None:
     """Check that all members found the same checkpoint for `checkpoint.resume = "auto"`, and tell the user."""
     if len(set(gather_json(member.world(), origin and str(origin)))) > 1:
         raise ConfigError(RESUME_SETTING, folders.AUTO, NOT_SHARED)
-    if member.rank == min(member.client.newest_view.ranks()):
+    if member.rank == min(member.client.newest_view.ranks()) and (origin or not member.config.checkpoint.init):
         print_origin(member, origin)
     return origin
 

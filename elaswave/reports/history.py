@@ -28,6 +28,7 @@ from elaswave.run.event_fields import (
     Resumed,
     Slow,
     Span,
+    Stages,
     ViewChange,
     WentBack,
     Wrong,
@@ -87,6 +88,7 @@ class History:
     name: str = ""
     command: str = ""  # that started the run; may be empty
     origin: Resumed | None = None  # the checkpoint of another run that this one began from
+    stages: Sequence[tuple[str, int, Sequence[str]]] = ()  # see `Stages.earlier`
     started_t: float = 0.0
     ended_t: float = 0.0
     members: tuple[Membership, ...] = ()
@@ -198,6 +200,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         name=str(run_event.get("name") or as_mapping(settings.get("run")).get("name") or ""),
         command=str(run_event.get("command") or ""),
         origin=next(iter(parsed_by_class[Resumed]), None),
+        stages=max((event.earlier for event in parsed_by_class[Stages]), key=len, default=()),
         started_t=run.started_t,
         ended_t=ended_t,
         members=_memberships(joins_and_leaves, views, parsed_by_class[Commit], parsed_by_class[Death], last_step),
@@ -391,6 +394,7 @@ _READERS: dict[str, Callable[[RawEvent], object]] = {
     Kind.WRONG: partial(read, Wrong),
     Kind.WENT_BACK: partial(read, WentBack),
     Kind.RESUMED: partial(read, Resumed),
+    Kind.STAGES: partial(read, Stages),
     **dict.fromkeys((Kind.ERROR, Kind.CHECKPOINT, *_NOTES_OF_JOB), _note),
 }
 

@@ -125,6 +125,8 @@ def devices_text(devices: tuple[Device, ...]) -> str:
 
 def course_rows(history: History) -> Iterator[tuple[str, str]]:
     """Yield a name and a text for the checkpoint that a run began from, its skipped steps, and failed checkpoints."""
+    for number, (path, step, kept) in enumerate(history.stages, 1):
+        yield f"stage {number}", f"step {step} in {path}; the next has kept: {', '.join(['weights', *kept])}"
     if history.origin is not None:
         yield "began from", f"step {history.origin.step} in {history.origin.path}"
     if skipped := [f"{step} ({why})" for step, why in skipped_steps(history).items()]:
@@ -398,6 +400,7 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         "failures": report.failures,
         "command": history.command,
         "origin": history.origin and fields_of(history.origin, "step", "path"),
+        "stages": [{"path": path, "step": step, "kept": kept} for path, step, kept in history.stages],
         "failed_checkpoints": [fields_of(error, "t", "step", "message") for error in history.unsaved],
         "config": history.config,
         "goodput": history.run.goodput,

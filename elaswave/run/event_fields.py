@@ -639,6 +639,16 @@ class Resumed(Event):
     path: str
 
 
+@event(Kind.STAGES)
+class Stages(Event):
+    """The model has earlier stages."""
+
+    earlier: Sequence[tuple[str, int, Sequence[str]]]
+    """Each one's checkpoint, step, and what was kept beside the weights."""
+    message: str
+    severity: Severity | None
+
+
 @event(Kind.PLACE)
 class Placed(Event):
     """A pipeline begins at a place in its data; written by one worker."""

@@ -85,6 +85,7 @@ class Kind(StrEnum):
     CHECKPOINT = "checkpoint"
     PLACE = "place"
     RESUMED = "resumed"
+    STAGES = "stages"
     SERVER = "server"
     ERROR = "error"
     SCRIPT_STARTED = "script_started"

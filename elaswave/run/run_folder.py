@@ -44,6 +44,7 @@ NO_ID = "none"  # torchrun's name for a job without `--rdzv-id`
 
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
+STAGES_FILE = "stages.json"  # the earlier stages of the model, for workers that haven't read the first checkpoint
 NAME_FILE = "name"  # the job's name as it was given; the folder's name can't have every character
 NO_ID_FILE = "no_rdzv_id"  # the folder is named after the job's program, and the job's own name is `NO_ID`
 PROBATION_FILE = "probation"  # exists during the first steps: so long a failed job may fall back

@@ -14,25 +14,28 @@ import torch
 from elaswave.config import Config, Numerics
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
-from elaswave.errors import ConfigError
 from elaswave.launch.worker.arrival import is_late, starts_as_main
 from elaswave.run.run_folder import current_run_folder, write_config
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.manifests import Manifest, read_manifest
+from elaswave.state.checkpoint.manifests import Manifest
+from elaswave.state.checkpoint.stored_settings import initial_checkpoint, origins
 from elaswave.state.numerics import attention
 
 
 def resumed_manifest(config: Config) -> Manifest | None:
     """Return the manifest of a checkpoint of the training that this run resumes, if any, before the job has begun.
 
-    Every worker gets one of the same training, also a replacement.
+    Workers, and later replacements, may find different checkpoints, but all are of one training.
     """
-    resume = config.checkpoint.resume
-    with contextlib.suppress(ConfigError):  # told when the checkpoint is loaded
-        checkpoints = folders.candidates(resume, config.checkpoint.folder, current_run_folder())
-        origin = next((path for path in checkpoints if resume != folders.AUTO or folders.fits(path, config)), None)
-        return None if origin is None else read_manifest(origin)
-    return None
+    is_named = config.checkpoint.resume != folders.AUTO
+    found = origins(config, current_run_folder())
+    return next((manifest for path, manifest in found if is_named or folders.fits(path, config)), None)
+
+
+def manifest_of_weights(config: Config) -> Manifest | None:
+    """Return the manifest of a checkpoint that has the run's weights: one that it resumes, or `checkpoint.init`."""
+    initial = (manifest for _, manifest in initial_checkpoint(config, current_run_folder()))
+    return resumed_manifest(config) or next(initial, None)
 
 
 def adopt_policy(member: Member) -> None:

@@ -9,7 +9,7 @@ from elaswave.base.log import log
 from elaswave.config import LOOP_MODEL_NAME
 from elaswave.state.checkpoint import folders, remote
 from elaswave.state.checkpoint.archives import check_file, check_pieces
-from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE
+from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE, digest_of_bytes
 lazy from elaswave.state.checkpoint.tensors import why_incomplete  # these imports take a second
 lazy from elaswave.state.checkpoint.verified_reads import read_metadata
 
@@ -43,6 +43,9 @@ def _damage_of(folder: Path) -> str:
         file = folders.KEPT_FILE
         if not is_sharded or is_from_training_loop or (folder / file).exists():
             check_file(folder / file)
+        for file, digest in manifest.get("files", {}).items():
+            if digest_of_bytes((folder / Path(file).name).read_bytes()) != digest:
+                return f"{file} was changed"
         file = folders.METADATA
         for file, spans in _pieces_by_file(folder).items() if is_sharded else ():
             check_pieces(folder / file, spans)

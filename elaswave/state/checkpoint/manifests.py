@@ -1,8 +1,9 @@
 """The manifest that describes a checkpoint: its fields, how it is read, and whether it fits a run."""
 
+import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import product, zip_longest
 from pathlib import Path
@@ -17,18 +18,23 @@ from elaswave.state import weight_shards
 from elaswave.state.checkpoint import migrate
 
 MANIFEST_FILE = "elaswave.json"
+BUFFERS_FILE = "buffers.safetensors"  # of a config's model
 FORMAT = 2
 MANIFEST_BYTES_MAX = 64 << 20
 
 RESUME_SETTING = "checkpoint.resume"
+INIT_SETTING = "checkpoint.init"
 SEED_SETTING = "torch.manual_seed"  # in `Manifest.made`
 GROUP_NUMBER = re.compile(r"(?<=^optimizer\.groups\.)\d+")  # there, too
 GROUP_MEMBERS = re.compile(r"optimizer\.groups\.(\d+)\.parameters")
 MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
 """Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
+NOTES_OF_WRITER = ("transformers_version", "_name_or_path")  # keys of a config.json that say nothing of its model
 REPORTED = ("data", "training", "optimizer")
 """Sections whose other settings may be changed; the user is told that the bits will differ."""
-WITHOUT_EFFECT = tuple(("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split"))
+WITHOUT_EFFECT = tuple(
+    ("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split", "tokenizer")
+)
 """Settings of these sections that change no bit, unless they change the identity of the data, too."""
 VALUE_CHARACTERS_MAX = 300  # a longer list is told by its first change
 
@@ -74,6 +80,16 @@ class DataPosition:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EarlierStage:
+    """The checkpoint that a stage of a model's life began from, and what it `kept` of that beside the weights."""
+
+    path: str
+    step: int
+    digest: str
+    kept: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
     """Description of a whole state: a JSON file beside the tensors. A folder with this file is complete.
 
@@ -96,6 +112,10 @@ class Manifest:
         schedules: a recent state of each of a pipeline's schedulers, which saves running it from step 1.
         is_milestone: no run deletes it, whatever its own settings.
         left_out: what the training's result lacks, for which a run that goes on from here ends with status 1.
+        first_weights: a digest of the files of weights that a config names, empty for none; None if it is unknown.
+        files: a digest of each file of a config's model that lies beside the manifest, by name.
+        arguments: the script's, as workers compare them; None if they are unknown.
+        stages: those before this training, oldest first.
     """
 
     step: int
@@ -116,6 +136,10 @@ class Manifest:
     schedules: tuple[str, ...] = ()
     is_milestone: bool = False
     left_out: str = ""
+    first_weights: str | None = None
+    files: Mapping[str, str] = field(default_factory=dict)
+    arguments: Mapping[str, str] | None = None
+    stages: tuple[EarlierStage, ...] = ()
     place: DataPosition = DataPosition()
     rules: int = migrate.REVISION
     readers: int = migrate.READERS
@@ -124,6 +148,11 @@ class Manifest:
     def whole_shapes(self) -> dict[str, tuple[int, ...]]:
         """The shapes of the parameters by name; `shapes` has those of the stored tensors, which may be slices."""
         return weight_shards.whole_shapes(self.shapes)
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the training has made all its steps."""
+        return self.step >= self.setting("training", "steps")
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]
@@ -164,6 +193,18 @@ class Manifest:
 
     def to_json(self) -> str:
         return redaction.known().hidden(json.dumps({"format": FORMAT, **asdict(self)}, indent=1))
+
+
+def digest_of_bytes(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:16]
+
+
+def leaves_of(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return the values in a table and in all tables within it, by dotted key."""
+    leaves = dict[str, Any]()
+    for key, value in table.items():
+        leaves |= leaves_of(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
+    return leaves
 
 
 def numbered_like(stored: Mapping[str, str], present: Mapping[str, str]) -> dict[str, str]:
@@ -222,13 +263,12 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
     present: Mapping[str, Any] = config.model_dump(mode="json")
     steps = present["training"]["steps"] = config.last_step(manifest.step, manifest.place.samples)
     stored = settings_in(manifest.config)
-    for section, key in MUST_MATCH:
-        for name in [key] if key else sorted(present[section]):
-            before = stored[section][name]
-            after = present[section][name]
-            if before != after:
-                why = f"was written with {section}.{name} = {before!r}, this run has {after!r}"
-                raise ConfigError(RESUME_SETTING, str(folder), why)
+    for name, before, after in _fixed_settings(manifest, present):
+        if before != after:
+            why = f"was written with {name} = {_shortened(before)}, this run has {_shortened(after)}"
+            if config.model.name != LOOP_MODEL_NAME:
+                why += f"; set it as it was, or begin a next stage from this checkpoint with {INIT_SETTING}"
+            raise ConfigError(RESUME_SETTING, str(folder), why)
     unknown = [
         (f"{section}.{name}", value)
         for section in ("model", *REPORTED)
@@ -243,6 +283,23 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
         raise ConfigError(RESUME_SETTING, str(folder), f"is of step {manifest.step}, beyond training.steps = {steps}")
     changed = changes_in(stored, present, REPORTED)
     return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))
+
+
+def _fixed_settings(manifest: Manifest, present: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the name, the stored and the present value of each setting that a resume can't change.
+
+    A path counts only if the checkpoint doesn't know the contents of its files.
+    """
+    stored = settings_in(manifest.config)
+    knows_config = "model_type" in stored["model"]["config"]
+    by_contents = {"config", *("path", "revision") * knows_config, *("base",) * (manifest.first_weights is not None)}
+    for section, key in MUST_MATCH:
+        for name in [key] if key else sorted(present[section].keys() - by_contents):
+            yield f"{section}.{name}", stored[section][name], present[section][name]
+    before, after = (leaves_of(settings["model"]["config"]) for settings in (stored, present))
+    for name in sorted(before | after) if manifest.first_weights is not None else ():
+        if name.rpartition(".")[2] not in NOTES_OF_WRITER:
+            yield f"model.config.{name}", before.get(name), after.get(name)
 
 
 def changes_in(stored: Mapping[str, Any], present: Mapping[str, Any], sections: Sequence[str]) -> list[str]:

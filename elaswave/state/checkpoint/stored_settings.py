@@ -1,7 +1,7 @@
 """What a run keeps of the settings of the training that it resumes, before its model and its data are known."""
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -9,29 +9,45 @@ from elaswave.config import Config, settings_in
 from elaswave.config.readers import Unread
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, migrate
-from elaswave.state.checkpoint.manifests import read_manifest
+from elaswave.state.checkpoint.manifests import Manifest, read_manifest
 
 Settings = Mapping[str, Mapping[str, Any]]
 
 
+def origins(config: Config, run_folder: Path | None) -> Iterator[tuple[Path, Manifest]]:
+    """Yield the checkpoints whose steps the run may continue, newest first; some may be of another training."""
+    settings = config.checkpoint
+    is_searched = settings.resume == folders.AUTO and not settings.folder
+    with contextlib.suppress(ConfigError, OSError):  # reported when the checkpoint is loaded
+        for folder in folders.candidates(settings.resume, settings.folder, run_folder):
+            with contextlib.suppress(ConfigError):
+                manifest = read_manifest(folder)
+                if not is_searched or manifest.setting("checkpoint", "init") == settings.init:
+                    yield folder, manifest
+    if "steps" in settings.init_keeps:
+        yield from initial_checkpoint(config, run_folder)
+
+
+def initial_checkpoint(config: Config, run_folder: Path | None) -> Iterator[tuple[Path, Manifest]]:
+    """Yield the checkpoint that `checkpoint.init` names, if it can be read, and no named resume replaces it."""
+    if config.checkpoint.init and config.checkpoint.resume == folders.AUTO:
+        with contextlib.suppress(ConfigError, OSError):  # reported if the run needs it
+            folder = folders.resolve(config.checkpoint.init, run_folder)
+            yield folder, read_manifest(folder)
+
+
 def stored_settings(config: Config, run_folder: Path | None) -> Settings | None:
     """Return the settings in the checkpoint that the run resumes, or in a later one of its own; None without any."""
-    checkpoint = config.checkpoint
-    is_searched = checkpoint.resume == folders.AUTO and not checkpoint.folder
-    with contextlib.suppress(ConfigError, OSError):  # reported when the checkpoint is loaded
-        for folder in folders.candidates(checkpoint.resume, checkpoint.folder, run_folder):
-            with contextlib.suppress(ConfigError):
-                stored = settings_in(read_manifest(folder).config)
-                if not is_searched or _may_be_same_training(stored, config):
-                    return stored
-    return None
+    is_searched = config.checkpoint.resume == folders.AUTO and not config.checkpoint.folder
+    found = (settings_in(manifest.config) for _, manifest in origins(config, run_folder))
+    return next((stored for stored in found if not is_searched or _may_be_same_training(stored, config)), None)
 
 
 def _may_be_same_training(stored: Settings, config: Config) -> bool:
     """Return whether an earlier run of this name has the model, the files and the given values of this one."""
     present = config.model_dump(mode="json")
     keys = [("model", "path"), ("training", "seed"), ("optimizer", "name")]
-    keys += [("model", key) for key in config.model.model_fields_set - {"revision"}]
+    keys += [("model", key) for key in config.model.model_fields_set - {"revision", "config"}]
     keys += [("optimizer", "lr")] * _has_rate(config)
     has_files = migrate.names_of_files(stored["data"]) == migrate.names_of_files(present["data"])
     return has_files and all(stored[section][key] == present[section][key] for section, key in keys)

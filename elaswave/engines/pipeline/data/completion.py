@@ -17,10 +17,14 @@ from elaswave.run.run_folder import CONFIG_FILE
 from elaswave.run.run_folder import read_config as read_run_config
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import read_manifest
-from elaswave.state.checkpoint.stored_settings import kept_value, stored_settings, with_stored_final_rate
+from elaswave.state.checkpoint.stored_settings import (
+    initial_checkpoint,
+    kept_value,
+    stored_settings,
+    with_stored_final_rate,
+)
 lazy from elaswave.engines.pipeline.data.sample_length import sample_length
-lazy from elaswave.engines.pipeline.models import hub
-lazy from elaswave.engines.pipeline.models.huggingface import read_config  # slow to import, but reads any config
+lazy from elaswave.engines.pipeline.models import config_file, hub, kept_files
 
 TEXT_SOURCES = ("datasets", "stdlib", "text")
 TUNING_RATE = 2e-5  # TRL's default
@@ -56,20 +60,27 @@ def _with_length(config: Config, run_folder: Path | None) -> Config:
 def with_rate(config: Config, run_folder: Path | None) -> Config:
     """Give a config without `optimizer.lr` the one that its training has, or one that keeps what a model has learnt."""
     model = config.model
-    if "lr" in config.optimizer.model_fields_set or model.name != "transformers" or not hub.has_weights(model):
+    if "lr" in config.optimizer.model_fields_set or model.name != "transformers":
+        return config
+    if not (config.checkpoint.init or kept_files.has_weights(model)):
         return config
     usual = TUNING_RATE if model.lora is None else ADAPTER_RATE
     rate = kept_value(config, stored_settings(config, run_folder), "optimizer", "lr") or usual
     given = config.model_dump(exclude_unset=True)
-    return from_mapping(given | {"optimizer": given.get("optimizer", {}) | {"lr": rate}})
+    with_lr = from_mapping(given | {"optimizer": given.get("optimizer", {}) | {"lr": rate}})
+    return with_lr.model_copy(update={"model": model})  # which knows its kept files
 
 
 def _with_model_files(config: Config, run_folder: Path | None) -> Config:
     model = config.model
-    if not hub.COMMIT.fullmatch(model.revision) and (commit := _earlier_commit(config, run_folder)):
-        model = model.model_copy(update={"revision": commit})
-    if hub.is_on_hub(model):
-        model = model.model_copy(update={"revision": hub.folder_of(model).name})  # the cache names folders by commit
+    if not hub.COMMIT.fullmatch(model.revision) and model.kept_folder is None:
+        commit = _earlier_commit(config, run_folder)
+        # A folder that is gone by now is no name on the Hub.
+        if commit is None or (model.revision and not commit):
+            commit = hub.folder_of(model).name if hub.is_on_hub(model) else ""  # the cache names folders by commit
+        model = model.model_copy(update={"revision": commit}) if commit else model
+    needs_tokenizer = _reads_bytes(config) or config.data.tokenizer == model.path
+    model = kept_files.keep(config.model_copy(update={"model": model}), run_folder, needs_tokenizer=needs_tokenizer)
     if model.vocabulary == BYTE_VOCABULARY:
         model = model.model_copy(update={"vocabulary": _size_of(model, "vocab_size")})
     data = config.data
@@ -90,7 +101,7 @@ def _takes_own_tokenizer(model: Model, config: Config, run_folder: Path | None) 
 
     Raises ConfigError if the model needs a tokenizer and has none, or would leave its tokenizer unused.
     """
-    has_tokenizer = hub.tokenizer_of(model).is_file()
+    has_tokenizer = (config_file.folder_of(model) / hub.TOKENIZER_FILE).is_file()
     if config.model.vocabulary == model.vocabulary:
         has_read_bytes = (
             not settings.get("data", {}).get("tokenizer") for settings in _earlier_settings(config, run_folder)
@@ -107,27 +118,27 @@ def _takes_own_tokenizer(model: Model, config: Config, run_folder: Path | None) 
 
 def _size_of(model: Model, name: str) -> int | None:
     """Return a size in the config of a Hugging Face model, if possible without importing transformers."""
-    file = hub.folder_of(model) / hub.CONFIG_FILE
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        return int(json.loads(file.read_bytes())[name])
-    return getattr(read_config(model).get_text_config(), name, None)
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        return int(str(model.config[name]))
+    return getattr(config_file.read_config(model).get_text_config(), name, None)
 
 
-def _earlier_commit(config: Config, run_folder: Path | None) -> str:
-    """Find the commit with which this training began, as the Hub may have a newer one by now."""
+def _earlier_commit(config: Config, run_folder: Path | None) -> str | None:
+    """Find the commit with which this training began, as the Hub may have a newer one; empty for a folder."""
     with contextlib.suppress(ConfigError, OSError):  # reported when the checkpoint is loaded
         for settings in _earlier_settings(config, run_folder):
             model = settings.get("model", {})
             if model.get("path") == config.model.path:
                 return model.get("revision", "")
-    return ""
+    return None
 
 
 def _earlier_settings(config: Config, run_folder: Path | None) -> Iterator[Mapping[str, Any]]:
-    """Yield the settings of the running job, then those of the checkpoints to resume from, the newest first."""
+    """Yield the settings of the running job, then those of the checkpoints to begin from, the newest first."""
     if run_folder is not None:
         with contextlib.suppress(OSError, ValueError):
             yield json.loads((run_folder / CONFIG_FILE).read_bytes())
     for checkpoint in folders.candidates(config.checkpoint.resume, config.checkpoint.folder, run_folder):
         with contextlib.suppress(ConfigError):
             yield read_manifest(checkpoint).config
+    yield from (manifest.config for _, manifest in initial_checkpoint(config, run_folder))

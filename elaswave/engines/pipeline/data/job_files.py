@@ -169,7 +169,9 @@ def list_files(config: Config, earlier: JobFiles | None = None) -> JobFiles:
 
 
 def _tokenizer_of(config: Config) -> tuple[KnownFile, ...]:
-    """Digest the files of a local tokenizer. One on the Hub is known by its commit."""
+    """Digest the files of a local tokenizer. One on the Hub is known by its commit, and the model's own is kept."""
+    if config.model.kept_folder and config.data.tokenizer == config.model.path:
+        return ()
     path = Path(config.data.tokenizer)
     path = path / TOKENIZER_FILE if config.data.tokenizer and path.is_dir() else path
     if not (path.is_file() and os.access(path, os.R_OK)):  # its reader tells what is wrong

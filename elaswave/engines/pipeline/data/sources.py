@@ -20,7 +20,7 @@ from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.token_folders import in_words
 from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
 from elaswave.errors import ConfigError
-lazy from elaswave.engines.pipeline.models import hub
+lazy from elaswave.engines.pipeline.models import config_file, hub
 lazy from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokenizer
 
 SCAN_TOKENS = 1 << 22  # tokens to check before the run; the others are checked when they are used
@@ -51,7 +51,7 @@ def read_source(
 ) -> tuple[Tokens, Sequence[Path]]:
     """Return the tokens of one source, before they are fitted to the samples' length, and its files."""
     has_tokenizer = source.kind in ("text", "datasets") or (source.kind == "stdlib" and uses_model_tokenizer(config))
-    data = config.data.model_copy(update={"tokenizer": _tokenizer_file(config) if has_tokenizer else ""})
+    data = config.data.model_copy(update={"tokenizer": tokenizer_file(config) if has_tokenizer else ""})
     path = path_or_bundled(source.path or source.kind)
     split = data.held_out_split if source.is_held_out else TRAIN
     with naming(source):
@@ -120,7 +120,7 @@ def naming(source: Source) -> Generator[None]:
 
 def document_end(config: Config) -> int:
     """Return the token behind which `data.document_masking` lets a new document begin."""
-    file = _tokenizer_file(config)
+    file = tokenizer_file(config)
     end = end_of_text(load_tokenizer(file), file, _folder_of(config))
     if end is None:
         why = "needs the end of text; give the model's config.json an eos_token_id"
@@ -137,15 +137,16 @@ def _check_document_ends(config: Config, source: Source, scanned: Sequence[np.nd
 
 
 def _folder_of(config: Config) -> Path | None:
-    return hub.folder_of(config.model) if config.model.name == "transformers" else None
+    return config_file.folder_of(config.model) if config.model.name == "transformers" else None
 
 
-def _tokenizer_file(config: Config) -> str:
+def tokenizer_file(config: Config) -> str:
     """Return the path of the tokenizer.json, or an empty one; a model's own comes with its chat template."""
-    if not uses_model_tokenizer(config):
-        return config.data.tokenizer
-    hub.fetch_exported_files(config.model)
-    return str(hub.tokenizer_of(config.model))
+    named, kept = config.data.tokenizer, config.model.kept_folder
+    if uses_model_tokenizer(config):
+        return str(config_file.folder_of(config.model) / hub.TOKENIZER_FILE)
+    is_only_kept = named and kept and not Path(named).exists() and (kept / hub.TOKENIZER_FILE).exists()
+    return str(kept / hub.TOKENIZER_FILE) if kept and is_only_kept else named
 
 
 def check_untrained(config: Config) -> None:

@@ -25,7 +25,7 @@ from elaswave.engines.pipeline.handles.gradient_stand_ins import GradientStandIn
 from elaswave.engines.pipeline.layers.script_parameters import ELSEWHERE, TOO_LATE, EvaluationModel
 from elaswave.engines.pipeline.layers.spec import LossSum, PipelineModel, as_pipeline_model
 from elaswave.engines.pipeline.models.libraries import is_of_transformers
-from elaswave.engines.pipeline.settings import resumed_manifest
+from elaswave.engines.pipeline.settings import manifest_of_weights
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch.worker.arrival import starts_as_main
 from elaswave.run.telling import tell_warning
@@ -38,7 +38,7 @@ lazy from elaswave.engines.pipeline.models.loaded import LoadedLM
 
 def _fit_to_run(model: PipelineModel, member: Member) -> None:
     """Tie a model's weights as in the checkpoint that it resumes, and warn if it doesn't suit the stages."""
-    manifest = resumed_manifest(member.config) if model.can_adopt_ties else None
+    manifest = manifest_of_weights(member.config) if model.can_adopt_ties else None
     if manifest and (wrong := model.adopt_ties(manifest.whole_shapes)):
         note_left_out(wrong)
     if (warning := model.architecture.check_stages(member.config.parallelism)) and starts_as_main():

@@ -166,6 +166,22 @@ class ShardTrial(NamedTuple):
     layers: Sequence[nn.Module] | None = None
 
 
+class FirstWeights(NamedTuple):
+    """The files of weights that a config names.
+
+    Attributes:
+        digest: of their contents; empty if there are none, and the weights are random.
+        are_frozen: only adapters are trained, so checkpoints lack these weights.
+        are_read: false if the model was built without them, so that its weights must come from elsewhere.
+        files: what checkpoints keep of them, by name.
+    """
+
+    digest: str
+    are_frozen: bool = False
+    are_read: bool = True
+    files: Mapping[str, bytes] = {}
+
+
 class PipelineModel(ABC):
     """A model that is computed layer by layer.
 
@@ -173,11 +189,15 @@ class PipelineModel(ABC):
         loss_sum: returns the loss summed over all targets, not their mean.
         head_name: of the linear module that gives the logits; empty if it is unknown.
         can_adopt_ties: the model needs `adopt_ties` in a resumed run.
+        first_weights: None unless a config names them.
+        untrained: tells the user what the model's files declare, and it doesn't train; empty if there is nothing.
     """
 
     loss_sum: Any = None
     head_name = ""
     can_adopt_ties = False
+    first_weights: FirstWeights | None = None
+    untrained = ""
 
     @abstractmethod
     def layers(self) -> Sequence[nn.Module | LayerSpec | ScriptLayer]:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
 from elaswave.config.readers import note_as_read
 from elaswave.engines.pipeline.layers.spec import (
+    FirstWeights,
     LayerSpec,
     PipelineModel,
     as_pipeline_model,
@@ -24,6 +26,7 @@ from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.models.huggingface import from_path
+lazy from elaswave.engines.pipeline.models.kept_files import weights_digest
 
 # LoRA (https://arxiv.org/abs/2106.09685), and EWC with LoRA as in Language Models Meet World Models
 # (https://arxiv.org/abs/2305.10626): the loss is CE + strength * sum of importance * (scale B A)^2. The importance is
@@ -103,6 +106,7 @@ class PretrainedModel(PipelineModel):
         self._model = model
         self._config = config
         self._file = WeightsFile(config.base)
+        self.first_weights = FirstWeights(weights_digest([Path(config.base)]), are_frozen=bool(config.adapter_rank))
         model.tie_as_in(self._file.names)
         self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]
         self._shared_names = _first_uses(self._specs)

@@ -64,10 +64,21 @@ def find_weight_files(folder: Path) -> list[Path]:
 
 
 class StoredWeights:
-    """A model's initial values in files. None is kept in memory."""
+    """A model's initial values in files. Only those of buffers are kept in memory.
 
-    def __init__(self, model: Any, files: Sequence[Path]) -> None:
-        """Index the files for a model on the meta device; raise ConfigError if they don't suit it. No value is read."""
+    Attributes:
+        names: of all tensors in the files.
+        unused: those that the model has no place for, and that transformers passes over.
+    """
+
+    def __init__(self, model: Any, files: Sequence[Path], buffers: Mapping[str, torch.Tensor] | None = None) -> None:
+        """Index the files for a model on the meta device; raise ConfigError if they don't suit it.
+
+        Given `buffers` replace those in the files.
+        """
+        self.names: tuple[str, ...] = ()
+        self.unused: list[str] = []
+        self.buffers = dict(buffers or {})
         self._stored_as = dict[str, str]()  # for each name that has values: itself, or the name that it is tied to
         if not files:
             return
@@ -86,8 +97,13 @@ class StoredWeights:
         report.missing_keys -= self._stored_as.keys()
         if self._file_of.keys() <= tensors.keys():  # an export, which has no buffers
             report.missing_keys -= dict(model.named_buffers()).keys()
+        self.names = tuple(sorted(self._file_of))
+        self.unused = sorted(report.unexpected_keys)
         model._adjust_missing_and_unexpected_keys(report)
         self._check(report)
+        if buffers is None:
+            stored = self._values(dict(model.named_buffers()).keys() & self._stored_as.keys(), {})
+            self.buffers = {name: value.clone() for name, value in stored.items()}
 
     def has_all(self, names: Iterable[str]) -> bool:
         return all(name in self._stored_as for name in names)
@@ -104,8 +120,11 @@ class StoredWeights:
         Of the weights in `experts`, only these weight shards are read and written.
         """
         parameters = module.named_parameters() if NEEDS_VALUES.get() else ()
-        tensors = {f"{name}.{key}": value for key, value in (*parameters, *module.named_buffers())}
+        tensors = {f"{name}.{key}": value for key, value in parameters}
         with torch.no_grad():
+            for key, buffer in module.named_buffers(name):
+                if key in self.buffers:
+                    buffer.copy_(self.buffers[key])
             for key, value in self._values(tensors.keys() & self._stored_as.keys(), experts).items():
                 (experts[key].view_in(tensors[key]) if key in experts else tensors[key]).copy_(value)
 

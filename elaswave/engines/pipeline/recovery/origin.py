@@ -27,8 +27,8 @@ from elaswave.engines.pipeline.recovery.reports import (
     roll_forward,
 )
 from elaswave.engines.pipeline.registered import RegisteredOptimizer
-from elaswave.engines.pipeline.shards.checkpoints import ShardLoader
 from elaswave.engines.pipeline.shards.data_state import DataState
+from elaswave.engines.pipeline.shards.loader import ShardLoader
 from elaswave.engines.pipeline.shards.local_shards import LocalShards, ShardDigests, digest_part
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.engines.pipeline.shards.weights import Weights
@@ -171,14 +171,17 @@ class OriginChooser:
         name = "the initial weights"
         layers = self._layers
         self._member.folder_trial.run(self._member.world(), writes=True)
-        loader = ShardLoader(self._member, layers.parameter_table, self._optimizer, self._data)
+        loader = ShardLoader(self._member, layers, self._optimizer, self._data)
         if (folder := loader.find()) is not None:
             version, total = loader.load(shards, folder)
+        elif self._member.config.checkpoint.init:
+            folder, version, total = loader.load_init(shards)
+        if folder is not None:
             name = f"checkpoint {folder}"
             if not load_buffers(layers, self._member.world(), folder):
                 align_buffers(layers, self._member.world(), reports.buffer_reports)
         else:
-            loader.begin(self._data.sample_schedule)
+            loader.begin_anew()
             choose_denormals(self._member, Denormals.AUTO)
             align_buffers(layers, self._member.world(), reports.buffer_reports)
             align_weights(layers.whole, self._loss.own_parameters(), self._member.world(), reports.buffer_reports)

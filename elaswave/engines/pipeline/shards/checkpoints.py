@@ -1,67 +1,34 @@
-"""Writes and loads a pipeline's checkpoints. Each worker saves a copy of its own shard, so that training can go on."""
+"""Writes a pipeline's checkpoints. Each worker saves a copy of its own shard, so that training can go on."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
+from operator import methodcaller
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.base.degrees import Degrees
 from elaswave.base.device_copies import Wait
 from elaswave.base.tensor_blocks import Scalars, ShardSlot
-from elaswave.config import DENORMALS_MARK, Denormals, settings_in
-from elaswave.core.checkpoints import agree_on_origin, find_undamaged, writers_of
-from elaswave.core.denormals import choose_denormals
+from elaswave.core.checkpoints import writers_of
 from elaswave.core.member import Member
-from elaswave.core.same_training import changed_settings, optimizer_settings, why_other_training
-from elaswave.core.shared_reads import read_once
-from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
-from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.optimizer.scheduled_options import ScheduledOptions
-from elaswave.engines.pipeline.registered import RegisteredOptimizer
-from elaswave.engines.pipeline.shards.data_state import DataState
-from elaswave.engines.pipeline.shards.gradients import first_scales
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
-from elaswave.errors import ConfigError
-from elaswave.run.event_fields import Placed
-from elaswave.run.events import Severity
-from elaswave.run.telling import tell, tell_warning
-from elaswave.state import weight_shards
-from elaswave.state.checkpoint import folders, migrate
 from elaswave.state.checkpoint.folders import Outcome
-from elaswave.state.checkpoint.manifests import (
-    SEED_SETTING,
-    DataPosition,
-    Manifest,
-    changes_in,
-    check_manifest,
-    read_manifest,
-)
+from elaswave.state.checkpoint.manifests import DataPosition
 from elaswave.state.numerics.digests import combine
 from elaswave.state.zero.interleaved_layout import Layout
-from elaswave.state.zero.parameter_table import ParameterTable
 from elaswave.state.zero.remap import Part
-from elaswave.state.zero.schema import FRESH, MASTER
-lazy from elaswave.state.checkpoint import export  # imports torch's compiler
-lazy from elaswave.state.checkpoint.recutting import read_shard, scalars_for
-lazy from elaswave.state.checkpoint.tensors import (
-    CheckpointPart,
-    is_begun,
-    pieces,
-    read_into,
-    read_table,
-    write,
-    write_parts,
-)
+from elaswave.state.zero.schema import MASTER
+lazy from elaswave.state.checkpoint.tensors import CheckpointPart, is_begun, write, write_parts
 
 if TYPE_CHECKING:
-    from elaswave.state.checkpoint.recutting import Read
+    pass
 
 OWNER_BEGINS_S = 2.0  # a worker that has left the job with an error begins to write its own part within this time
 
@@ -244,11 +211,16 @@ class ShardSaver:
                 attention=attention,
                 schedules=tuple(schedule.state_for(step) for schedule in schedules),
                 place=position,
+                first_weights=layers.model.first_weights and layers.model.first_weights.digest,
+                stages=self._member.checkpoints.earlier_stages.read(),
             ),
             buffers=layers.script_modules.buffers(copies=True),
-            files=self._member.body.files() if index == 0 else {},
+            files={**self._model_files(), **self._member.body.files()} if index == 0 else {},
             amend={MASTER: writes.applied_to} if writes else {},
         )
+
+    def _model_files(self) -> dict[str, Callable[[IO[bytes]], object]]:
+        return {name: methodcaller("write", content) for name, content in self._checkpoints.model_files.items()}
 
     def _start_writing(self, part: CheckpointPart, shard: ShardSlot) -> None:
         """Write a shard in the background, from a copy if further steps will overwrite it."""
@@ -268,146 +240,3 @@ def _write_for_owner(part: CheckpointPart, snapshot: Part, so_far: Outcome, fina
     """Write a shard from its snapshot; if its owner has only left the job and writes it, return `so_far`."""
     time.sleep(OWNER_BEGINS_S)
     return so_far if is_begun(part, final) else write(part, snapshot.tensors, final)
-
-
-class ShardLoader:
-    """Finds the checkpoint that a job starts from, and reads this worker's shard of it."""
-
-    def __init__(self, member: Member, table: ParameterTable, optimizer: RegisteredOptimizer, data: DataState) -> None:
-        self._member = member
-        self._table = table
-        self._data = data
-        self._optimizer = optimizer
-
-    def find(self) -> Path | None:
-        """Return the checkpoint that the job starts from, if any. Collective: all members get the same one."""
-        origin = self._search(self._member.restart.checkpoint or self._member.config.checkpoint.resume)
-        if not self._member.restart.checkpoint:
-            self._member.checkpoints.begin_from(origin)
-        return origin
-
-    def _search(self, wanted: str) -> Path | None:
-        """Return the undamaged checkpoint that a value of `checkpoint.resume` leads to, if any. Collective."""
-        if not wanted:
-            return None
-        if wanted != folders.AUTO:
-
-            def newest(damage: folders.DamageCheck) -> Path:
-                return export.newest(wanted, damage) or folders.resolve(wanted, self._member.run_folder, damage)
-
-            return find_undamaged(self._member.world(), newest)
-        shapes = weight_shards.whole_shapes(self._table.shapes())
-
-        def why_other(manifest: Manifest) -> str:
-            same_model = manifest.whole_shapes == shapes
-            seeds = manifest.place.seed, self._data.sample_schedule.origin.seed
-            # Some scripts choose a new seed at each start, so an unfinished training goes on with its own.
-            if None not in seeds and seeds[0] != seeds[1] and manifest.step >= manifest.setting("training", "steps"):
-                return f"{SEED_SETTING} = {seeds[0]}, this run has {seeds[1]}"
-            return why_other_training(self._member, manifest, optimizer_settings(self._member), same_model=same_model)
-
-        member = self._member
-        find = partial(folders.find_resumable, member.config, member.run_folder, why_other, member.training_index)
-        return agree_on_origin(self._member, find_undamaged(self._member.world(), find))
-
-    def begin(
-        self, sample_schedule: SampleSchedule, checkpoint: Path | None = None, run: str = "", news: Sequence[str] = ()
-    ) -> None:
-        """Let the job follow a sample schedule, and record its origin; `run` has written the checkpoint."""
-        sample_schedule.config.check_ramp(sample_schedule.origin.samples)
-        self._data.follow(sample_schedule)
-        if self._member.index != 0:
-            return
-        emit = partial(tell, self._member.recorder) if news else self._member.recorder.emit
-        emit(
-            Placed,
-            step=sample_schedule.origin.step,
-            sources=sample_schedule.sources(),
-            checkpoint=str(checkpoint.absolute()) if checkpoint else "",
-            run=run,
-            message=f"resumed after step {sample_schedule.origin.step}: {'; '.join(news)}" if news else "",
-            severity=Severity.INFO if news else None,
-        )
-
-    def load(self, shards: LocalShards, folder: Path) -> tuple[int, int | None]:
-        """Fill this worker's new shard from a checkpoint, and return the checkpoint's step and digest.
-
-        The checkpoint may also be a universal one of DeepSpeed, for which the digest is None.
-        """
-        if (universal := export.newest(str(folder))) is not None:
-            return self._load_universal(shards, universal), None
-        manifest = read_manifest(folder)
-        self._member.checkpoints.set_origin(folder, manifest.step)
-        choose_denormals(self._member, Denormals(manifest.setting("training", "denormals")))
-        for schedule, state in zip(self._optimizer.schedules, manifest.schedules, strict=False):
-            schedule.adopt(state)
-        changed = check_manifest(manifest, self._member.config, folder)
-        self._data.open_tasks(0)  # a restart may go on behind a switch whose data has come later
-        has_corpus = manifest.has_corpus(self._member.data_identity, self._member.config)
-        sample_schedule = resumed_schedule(
-            self._data.sample_schedule, manifest.place, folder, changed, has_data=has_corpus
-        )
-        news = changes_in(settings_in(manifest.config), self._member.config.model_dump(mode="json"), ["parallelism"])
-        if not manifest.has_data(self._member.data_identity, self._member.config):
-            changed = (*changed, f"data.corpus = {self._member.data_identity!r}, was {manifest.corpus!r}")
-            news.append(describe_sources(sample_schedule))
-        if "script" in self._member.checkpoints.code:  # which may have made its optimizer otherwise
-            options = changed_settings(self._member, manifest, optimizer_settings(self._member))
-            changed += tuple(text for text in options if text.startswith("optimizer."))
-        self.begin(sample_schedule, folder, manifest.run, news)
-        if self._member.index == 0:
-            for text in changed:
-                message = f"resumed with another setting, results will differ: {text}"
-                tell_warning(self._member.recorder, message)
-            if warning := migrate.warning(manifest.rules):
-                tell_warning(self._member.recorder, warning)
-        target = shards.optimizer.staging()
-        spans = self._table.named_spans()
-        table = read_once(self._member.world(), partial(read_table, folder))
-        shapes = self._table.shapes()
-        if manifest.shapes.keys() != shapes.keys() and manifest.whole_shapes == weight_shards.whole_shapes(shapes):
-            self._load_cut_otherwise(shards, manifest, partial(read_into, folder, table=table))
-            return manifest.step, None  # a digest depends on the order of the elements
-        read_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)), table)
-        shards.optimizer.adopt(manifest.step, manifest.scalars)
-        return manifest.step, int(manifest.digest, 16)
-
-    def _load_cut_otherwise(self, shards: LocalShards, manifest: Manifest, read: Read) -> None:
-        """Fill this worker's new shard from a checkpoint with other degrees of parallelism, and tell the user."""
-        if self._member.index == 0:
-            before = Degrees.of(partial(manifest.setting, "parallelism"))
-            text = f"the checkpoint has parallelism.{before}, so the last digits will differ from those of its run"
-            tell_warning(self._member.recorder, text)
-        shapes = self._table.shapes()
-        read_shard(
-            read, manifest.shapes, shapes, shards.layout.ranges(shards.index), shards.optimizer.staging().tensors
-        )
-        scalars = scalars_for(manifest.scalars, manifest.shapes, shapes)
-        shards.optimizer.adopt(manifest.step, {**scalars, **first_scales(self._member.config).to_scalars()})
-
-    def _load_universal(self, shards: LocalShards, folder: Path) -> int:
-        """Fill this worker's new shard from a universal checkpoint of DeepSpeed, and return its step."""
-        schema = self._optimizer.rule.schema
-        if schema.scalars.keys() - {"step"} or schema.group_scalars:
-            why = "the optimizer keeps numbers that such a checkpoint lacks; use one of ElasWave's own"
-            raise ConfigError("checkpoint.resume", str(folder), why)
-        was_flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
-        choose_denormals(self._member, Denormals.FLUSH if was_flushed else Denormals.KEEP)
-        shapes = self._table.shapes()
-        read = partial(export.read_universal_into, folder)
-        ranges = shards.layout.ranges(shards.index)
-        read_shard(read, weight_shards.whole_shapes(shapes), shapes, ranges, shards.optimizer.staging().tensors)
-        step = int(export.model_states(folder)["global_steps"])
-        sample_schedule = self._data.sample_schedule
-        phase = sample_schedule.phase_of(step)  # such a checkpoint has only the sum of all sources
-        samples = max(phase.position.samples, int(export.model_states(folder)["global_samples"]))
-        self.begin(
-            schedule_samples(sample_schedule.config, sample_schedule.tasks, phase.position_at(step, samples)), folder
-        )
-        step_scalars = {
-            f"{group}.{name}": step
-            for group in range(len(self._optimizer.rule.groups.spans))
-            for name in schema.scalars
-        }
-        shards.optimizer.adopt(step, {FRESH: False, **step_scalars, **first_scales(self._member.config).to_scalars()})
-        return step

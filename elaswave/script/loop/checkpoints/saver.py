@@ -16,7 +16,13 @@ from elaswave.communicator.group import Group
 from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.checkpoints import Content, find_undamaged, print_origin
 from elaswave.core.member import Member
-from elaswave.core.same_training import changed_settings, check_saved_options, optimizer_settings, why_other_training
+from elaswave.core.same_training import (
+    changed_settings,
+    check_saved_options,
+    optimizer_settings,
+    refuse_start_over,
+    why_other_training,
+)
 from elaswave.errors import Fenced, PeerLost
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker.status import this_worker
@@ -232,6 +238,8 @@ class StateSaver:
         origin = find(self.damage_of) if readers is None else find_undamaged(readers, find, self.damage_of)
         if not member.restart.checkpoint:
             member.checkpoints.begin_from(origin)
+            if origin is None and not member.training_index:
+                refuse_start_over(member, partial(self._why_other_training, script_seed))
         if wanted == folders.AUTO and self.informs_user:
             print_origin(member, origin)
         has_resumed_before = member.training_index > 0 and bool(this_worker.has_resumed)
@@ -260,6 +268,6 @@ class StateSaver:
         """
         same_model = has_kept_models(manifest, self._kept)
         settings = self._settings(script_seed)
-        if manifest.step < manifest.setting("training", "steps"):
+        if not manifest.is_last:
             settings.pop(SEED_SETTING, None)
         return why_other_training(self._member, manifest, settings, same_model=same_model)
