@@ -88,7 +88,7 @@ def refuse_start_over(member: MemberCore, differs: Callable[[Manifest], str]) ->
     if settings.resume != folders.AUTO or settings.folder or settings.init:
         return
     skipped = next(folders.candidates(folders.AUTO, "", member.run_folder), None)
-    if skipped is None or folders.run_of(skipped) in (None, member.checkpoints.run):
+    if skipped is None or member.run_folder is None or folders.run_of(skipped) in (None, member.run_folder.name):
         return
     manifest = read_manifest(skipped)
     if manifest.is_last:

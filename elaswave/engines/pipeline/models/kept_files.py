@@ -52,7 +52,8 @@ class Original:
 def read_original(folder: Path | None) -> Original | None:
     """Return the record in a checkpoint or in a job's copy; None if it has none."""
     with suppress(OSError, ValueError):
-        return folder and TypeAdapter(Original).validate_json((folder / ORIGINAL_FILE).read_bytes())
+        if folder is not None:
+            return TypeAdapter(Original).validate_json((folder / ORIGINAL_FILE).read_bytes())
     return None
 
 
