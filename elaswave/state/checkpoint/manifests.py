@@ -263,7 +263,7 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
     present: Mapping[str, Any] = config.model_dump(mode="json")
     steps = present["training"]["steps"] = config.last_step(manifest.step, manifest.place.samples)
     stored = settings_in(manifest.config)
-    for name, before, after in _fixed_settings(manifest, present):
+    for name, before, after in fixed_settings(manifest, present):
         if before != after:
             why = f"was written with {name} = {_shortened(before)}, this run has {_shortened(after)}"
             if config.model.name != LOOP_MODEL_NAME:
@@ -285,7 +285,7 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
     return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))
 
 
-def _fixed_settings(manifest: Manifest, present: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:
+def fixed_settings(manifest: Manifest, present: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:
     """Yield the name, the stored and the present value of each setting that a resume can't change.
 
     A path counts only if the checkpoint doesn't know the contents of its files.

@@ -17,7 +17,7 @@ from elaswave.errors import ConfigError
 from elaswave.launch.command import short_path
 from elaswave.state import weight_shards
 from elaswave.state.checkpoint import migrate
-from elaswave.state.checkpoint.manifests import INIT_SETTING, RESUME_SETTING, EarlierStage, Manifest
+from elaswave.state.checkpoint.manifests import INIT_SETTING, RESUME_SETTING, EarlierStage, Manifest, fixed_settings
 from elaswave.state.checkpoint.recutting import Shapes, read_shard, scalars_for
 from elaswave.state.checkpoint.stored_settings import initial_checkpoint
 from elaswave.state.checkpoint.tensors import read_into, read_table
@@ -105,4 +105,7 @@ def record(member: Member, manifest: Manifest, folder: Path) -> None:
     kept = member.config.checkpoint.init_keeps
     stage = EarlierStage(path=str(folder), step=manifest.step, digest=manifest.digest, kept=kept)
     message = f"begins from {short_path(folder)}, and keeps: {', '.join(['weights', *kept])}"
+    compared = fixed_settings(manifest, member.config.model_dump(mode="json"))
+    # An override of the stage before that is left out is such a change, too.
+    message += "".join(f"; {name} = {after!r}, was {before!r}" for name, before, after in compared if before != after)
     member.checkpoints.earlier_stages.note((*manifest.stages, stage), tells=member.index == 0, message=message)

@@ -121,7 +121,9 @@ def test_a_position_has_little_more_than_half_of_the_weights():
     model = GPT(Model())
     whole = Layers(model, seed=0)
     profile = ShardedLayers(whole, ModelParallelGroup(TWO)).profile()
-    held = sum(size for size, (_, index) in zip(profile.unit_elements, profile.weight_shards, strict=True) if index == 0)
+    held = sum(
+        size for size, (_, index) in zip(profile.unit_elements, profile.weight_shards, strict=True) if index == 0
+    )
     assert held <= 0.55 * whole.parameter_table.num_elements
 
 
