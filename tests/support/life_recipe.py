@@ -22,7 +22,8 @@ STAGES = ("pre", "mid", "long", "sft")
 FAULTS = """
 fault = [
     { what = "kill", ranks = [1], step = 2, phase = "backward" },
-    { what = "term", ranks = [0], step = 5, phase = "forward", notice_s = 120 },
+    { what = "term", ranks = [0], step = 4, notice_s = 120 },
+    { what = "hold", ranks = [0], step = 5, phase = "forward", for_s = 3 },  # so the stop comes before the last step
 ]
 """
 WITH_FAULTS = """
