@@ -91,8 +91,9 @@ def keep(config: Config, run_folder: Path | None, *, needs_tokenizer: bool) -> M
     if folder is None or not (folder / hub.CONFIG_FILE).exists():
         files = _gather(config, run_folder, needs_tokenizer=needs_tokenizer)
         if folder is None or not _has_written(folder, files):
-            if INHERITED_FILE not in files and not model.config:  # `model.path` has the same
-                return model.model_copy(update={"config": json.loads(files[hub.CONFIG_FILE])})
+            values = json.loads(files[hub.CONFIG_FILE])
+            if INHERITED_FILE not in files and values == config_file.values_in(hub.folder_of(model), model):
+                return model.model_copy(update={"config": values})
             _temporary_folders.append(tempfile.TemporaryDirectory(prefix="elaswave-"))
             folder = Path(_temporary_folders[-1].name)
             for name, content in files.items():

@@ -161,7 +161,7 @@ def test_joiners_resumes_and_the_export_keep_the_commit(hub, run):
     assert not [*hub.cache.rglob("*.bin")]
     hub.newest = NEW
     hub.fail(NO_ANSWER)
-    assert complete(config_of(NAME), run).model == config.model
+    assert dict(complete(config_of(NAME), run).model) == dict(config.model)
     later = run.with_name("20260102-000000-run")
     auto = "--checkpoint.resume=auto"
     for words in ([f"--checkpoint.resume={run}"], [auto], [auto, f"--checkpoint.folder={run}/checkpoints"]):
