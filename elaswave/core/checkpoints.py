@@ -102,6 +102,7 @@ class Checkpoints(CheckpointWriter):
         self.code = {"script": script} if (script := script_digest(os.environ)) else {}
         self.model_files: Mapping[str, bytes] = {}
         self.earlier_stages = EarlierStages(run_folder, recorder)
+        self._arguments = script_arguments()
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False
@@ -277,7 +278,7 @@ class Checkpoints(CheckpointWriter):
             is_milestone=self.is_milestone(step),
             left_out=outages.attempt((self._run_folder / LEFT_OUT_FILE).read_text, "") if self._run_folder else "",
             files=self._digests_of_model,
-            arguments=script_arguments(),
+            arguments=self._arguments,
         )
 
     @cached_property
