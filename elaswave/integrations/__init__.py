@@ -1,6 +1,6 @@
 """Elastic versions of what scripts import from transformers, Accelerate, Lightning and DeepSpeed.
 
-They reach their job and the launcher through `interface/`; see docs/extending.md. `launch/unedited/` puts them into
+They reach their job and the launcher through `interface/`. `launch/unedited/` puts them into
 scripts that don't import elaswave.
 
 docs/differences.md says where a script differs from one under torchrun.

@@ -1,6 +1,6 @@
-"""What every adapter builds on: the job, the launcher, and the world that a script sees; see docs/extending.md.
+"""What every adapter builds on: the job, the launcher, and the world that a script sees.
 
-An adapter uses:
+No adapter touches a job's member, loop or engine. `torchtitan/trainer.py` is a short example. An adapter uses:
 
 - `framework_loop` to set the job up, and `runtime.Runtime(job)` for its steps.
 - `checkpointing` to save and resume, and `catching_up` for a new worker.
@@ -15,6 +15,36 @@ An adapter uses:
   iterates over a loader, as with Accelerate.
 - `evaluation.rounds.Rounds` for an evaluation with one batch for each rank at a time, and true collectives in these.
 - `evaluation.shared_outputs.SharedOutputs` for forward passes of a framework's evaluation, shared by the workers.
+
+These functions take the job as their first argument, and so does the constructor of `Runtime`:
+
+- To set up and close the loop, `framework_loop` has `config`, `choose_engine`, `follow_framework`, `vouch_for`,
+  `trackers`, `drop_read_ahead`, `leave_loop`.
+- To know where a worker is, `runtime.Runtime` has `step_is_abandoned`, `step_is_logged`, `is_between_batches`,
+  `is_before_update`, `batch_in_step`.
+- To compute a step, `runtime.Runtime` has `pause_between_rounds`, `is_pause`, `reseed`, `once`, `seed_as_batch`,
+  `count_first`, `load_ahead`, `is_in_filler`, `only_gathers_values`, `cut_batch_short`, `skip_replayed_batch`,
+  `scale_gradients`.
+- To spread a step over the iterations of a framework's loop, `runtime.Runtime` has `is_own_batch`, `batch_of_own_rank`,
+  `opening_round`.
+- To save and resume, `checkpointing` has `has_entered`, `state`, `resume`, `may_resume`, `marks_of_run`,
+  `may_load_by_rank`, `planned_steps_of_run`, `own_folder`, `confirm_owner`, `advise`, `run_name`, `saved_step`,
+  `note_saved_step`.
+- To restart after the training, `checkpointing` has `keep_last_state`, `keep_trained_weights`.
+- To let a new worker catch up, `catching_up` has `is_catching_up`, `has_begun_with_all`, `has_caught_up`,
+  `evaluate_once`, `unrecorded`, `logged`, `logged_norm`, `hold`, `capture_before_loop`.
+
+With a sharded model, a failure undoes the whole step, so save nothing while `step_is_abandoned`. On GPUs the job may
+repeat the step before, too, so log only if `step_is_logged`. `ShardedRuntime` adds:
+
+- for the setup, `join`, `for_shapes` and `allow_syncs_within_batch`;
+- for an auxiliary loss, `scale_injected_gradients`;
+- for checkpoints, `on_stop`, `gather_at_stop`, `write_together`, `confirm_workers`, `note_last_step`, `wait_for_saves`
+  and `replace_lost_save`.
+
+To test the adapter, add a function to `tests/support/scripts/parity_script.py`, and its name to `ADAPTERS` in
+`tests/equivalence/integrations/test_adapter_contract.py`. The script must match the stock library although its main
+worker is killed. After a stop, it must resume in one process to bitwise identical weights.
 
 `tests/unit/integrations/test_adapter_interface.py` lists the utilities that an adapter may import besides. Only the
 code that translates sharding for an engine is exempt. NeMo Automodel needs another environment, and DeepSpeed's engine

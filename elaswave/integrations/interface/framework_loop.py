@@ -1,4 +1,4 @@
-"""Sets a job up for a framework's training loop, and closes that loop; see docs/extending.md.
+"""Sets a job up for a framework's training loop, and closes that loop.
 
 Call `choose_engine` before anything else that needs the job's loop, and only once the models are sharded.
 """

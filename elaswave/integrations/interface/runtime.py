@@ -1,4 +1,4 @@
-"""What an adapter needs to compute a job's steps, beyond the methods that scripts have; see docs/extending.md."""
+"""What an adapter needs to compute a job's steps, beyond the methods that scripts have."""
 
 import copy
 from collections.abc import Callable, Mapping, Sequence

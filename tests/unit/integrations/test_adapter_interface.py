@@ -1,4 +1,4 @@
-"""Adapters reach a job only through the interface that docs/extending.md describes."""
+"""Adapters reach a job only through the interface that `interface/__init__.py` describes."""
 
 import ast
 import re
@@ -54,8 +54,8 @@ def test_a_way_past_it_is_recognized(source):
     assert trespasses(source)
 
 
-def test_the_manual_names_all_of_it():
-    page = (FOLDER.parents[1] / "docs/extending.md").read_text()
+def test_its_description_names_all_of_it():
+    page = (FOLDER / "interface/__init__.py").read_text()
     names = [name for kind in (runtime.Runtime, runtime.ShardedRuntime) for name in vars(kind) if name[0] != "_"]
     for module in (catching_up, checkpointing, framework_loop):
         names += re.findall(r"^def ([a-z]\w*)", Path(module.__file__).read_text(), re.MULTILINE)
