@@ -84,7 +84,7 @@ def _render_rows(tokenizer: Any, rows: Iterable[Row]) -> Iterator[tuple[str, Seq
         try:
             tools = tools_of(row)
             variables = cleaned(row.columns.get("chat_template_kwargs") or {})
-            variant = repr(variables), tools is None
+            variant = repr(variables), tools is None  # a tokenizer may have another template for chats with tools
             if variant not in templates:
                 if len(templates) == VARIANTS_KEPT:
                     templates.popitem()
@@ -108,7 +108,7 @@ class ChatTemplate:
         render = import_module("transformers.utils.chat_template_utils").render_jinja_template
         options = {**tokenizer.special_tokens_map, **variables, "chat_template": template, "tools": tools}
         self._render_template = partial(render, **options)
-        self._has_marks = bool(GENERATION_MARK.search(template))
+        self._marks_answers = bool(GENERATION_MARK.search(template))
         self._needs_parts = False  # templates of models that also see images may take no plain texts
         try:
             self._needs_parts = QUESTION not in self._text(CHAT[:1])
@@ -121,7 +121,7 @@ class ChatTemplate:
             self.turns = Turns(lambda messages, **options: "", ())
         instructed = self._text_or_empty([{"role": DEVELOPER, "content": NEXT_QUESTION}, *CHAT[:2]])
         self._knows_developer = DEVELOPER in template and NEXT_QUESTION in instructed
-        self._writes_tools: dict[object, bool] = {}  # for the shapes of chats whose messages are all written
+        self._writes_tools_for: dict[object, bool] = {}  # for the shapes of chats whose messages are all written
         arguments = json.dumps({"key": ARGUMENT})
         self._takes_json = arguments in self._text_of_call("", arguments)
         self._needs_json = self._takes_json and not self._text_of_call("", {"key": ARGUMENT})
@@ -133,14 +133,14 @@ class ChatTemplate:
         messages = [self._adapted_to_template(message) for message in chat.messages]
         text, spans = self.text_and_answers(messages, tools, chat.prompt_messages, chat.skipped)
         shape = tuple((x["role"], bool(x["content"].strip()), len(x.get("tool_calls") or ())) for x in messages)
-        if shape not in self._writes_tools:  # these checks render again, so they run once for each shape of chat
+        if shape not in self._writes_tools_for:  # these checks render again, so they run once for each shape of chat
             self._check_messages(messages, tools)
-            if len(self._writes_tools) == SHAPES_KEPT:
-                self._writes_tools.popitem()
-            self._writes_tools[shape] = not tools or self._text_or_empty(messages, tools=None) != self._text(
+            if len(self._writes_tools_for) == SHAPES_KEPT:
+                self._writes_tools_for.popitem()
+            self._writes_tools_for[shape] = not tools or self._text_or_empty(messages, tools=None) != self._text(
                 messages, tools=tools
             )
-        if tools and not self._writes_tools[shape]:  # unless the prompts describe them
+        if tools and not self._writes_tools_for[shape]:  # that is fine only if the prompts name all tools
             prompts = "".join(message["content"] for message in messages if message["role"] != ASSISTANT)
             if not all(tool.get("function", tool).get("name", "") in prompts for tool in tools):
                 raise ValueError("it leaves out the tools")
@@ -174,6 +174,7 @@ class ChatTemplate:
             has_text, calls = message["content"].strip(), len(message.get("tool_calls") or ())
             if any(_mark(number, "call", call) not in written for call in range(calls)):
                 raise ValueError(f"it leaves out a tool call of {which}")
+            # A template that can write the text beside a tool call may drop it on purpose, as an outdated thought.
             if has_text and _mark(number, "text") not in written and not (calls and self._writes_beside_calls):
                 raise ValueError(f"it leaves out {'the text of ' * bool(calls)}{which}")
 
@@ -195,9 +196,9 @@ class ChatTemplate:
 
         Answers whose message indices are in `skipped` are left out.
         """
-        texts, marked = self._render(messages, tools=tools, return_assistant_tokens_mask=self._has_marks)
+        texts, marked = self._render(messages, tools=tools, return_assistant_tokens_mask=self._marks_answers)
         text = self.turns.with_last_stop(texts[0], messages[-1])
-        if self._has_marks:
+        if self._marks_answers:  # by {% generation %}
             spans = [self.turns.through_stop(text, span) for span in marked[0]]
         else:
             spans = self._find_answers(text, messages, tools)
@@ -206,7 +207,7 @@ class ChatTemplate:
         if not prompt_messages:
             return text, spans
         prompt = self._text(messages[:prompt_messages], tools=tools, add_generation_prompt=True)
-        first = common_length(prompt, text)
+        first = common_length(prompt, text)  # only what follows the prompt is trained
         return text, [(max(start, first), stop) for start, stop in spans if stop > first]
 
     def _find_answers(self, text: str, messages: Sequence[Message], tools: object) -> list[Span]:
@@ -238,14 +239,14 @@ class ChatTemplate:
 
 def _without_skipped(spans: Sequence[Span], messages: Sequence[Message], skipped: Collection[int]) -> list[Span]:
     """Return the spans of the answers that are not skipped; raise ValueError if a span may have both kinds."""
-    answers = [[n] for n, message in enumerate(messages) if message["role"] == ASSISTANT]
-    if len(spans) != len(answers):  # a template may join successive answers
+    indices_by_span = [[n] for n, message in enumerate(messages) if message["role"] == ASSISTANT]
+    if len(spans) != len(indices_by_span):  # a template may join successive answers
         runs = groupby(range(len(messages)), lambda n: messages[n]["role"] == ASSISTANT)
-        answers = [list(run) for is_answer, run in runs if is_answer]
-    verdicts = [{n in skipped for n in run} for run in answers]
-    if len(spans) != len(answers) or any(len(verdict) > 1 for verdict in verdicts):
+        indices_by_span = [list(run) for is_answer, run in runs if is_answer]
+    skip_flags = [{n in skipped for n in run} for run in indices_by_span]
+    if len(spans) != len(indices_by_span) or any(len(flags) > 1 for flags in skip_flags):
         raise ValueError("it doesn't keep an answer that is not to be trained apart from the others")
-    return [span for span, verdict in zip(spans, verdicts, strict=True) if True not in verdict]
+    return [span for span, flags in zip(spans, skip_flags, strict=True) if True not in flags]
 
 
 def _map_strings(value: Any, change: Callable[[str], str]) -> Any:

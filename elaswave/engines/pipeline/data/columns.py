@@ -74,7 +74,7 @@ def layout_of(names: tuple[str, ...], wanted: str, *, is_marked: bool) -> Layout
         candidates += [
             (name, (INSTRUCTION, *INPUT_COLUMNS, "history")) for name in OUTPUT_COLUMNS if INSTRUCTION in known
         ]
-    for name, companions in candidates:
+    for name, companions in candidates:  # a column to train, and those that have a meaning only beside it
         if name in known:
             meanings = (*companions, *FURTHER_COLUMNS, *WEIGHING_COLUMNS * (name != DEFAULT_COLUMNS[0]))
             further = {x: known[x] for x in meanings if known.get(x, known[name]) != known[name]}
@@ -132,7 +132,7 @@ class Row(NamedTuple):
         is_list = isinstance(self.value, list)
         first = self.value[0] if is_list else self.value
         marking = marking_columns(self.columns)
-        if type(first) is int and not self.has_prompt:
+        if type(first) is int and not self.has_prompt:  # a list of token ids, or a single one
             return Kind.LABELED if is_list and marking else Kind.IDS
         if not isinstance(first, dict if is_list else str):
             raise self.refuse(f"holds {self.value!r:.40}; name a column of texts, of token ids or of chats")
@@ -186,7 +186,7 @@ class Row(NamedTuple):
         if "position_ids" in marking:
             positions = self.ids("position_ids")
             breaks = np.flatnonzero(np.diff(positions, prepend=-1) != 1)
-            if positions[breaks].any():
+            if positions[breaks].any():  # wherever the count breaks, it must begin again at 0
                 raise self.refuse("has position_ids that don't count from 0 in each document; correct or remove them")
             starts += breaks[breaks > 0].tolist()
         if "seq_lengths" in marking:

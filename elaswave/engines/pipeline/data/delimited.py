@@ -47,7 +47,7 @@ class Table:
         quoting = csv.QUOTE_NONE if separator == "\t" and self._has_plain_quotes() else csv.QUOTE_MINIMAL
         with self.open() as opened:
             rows = csv.reader(opened, delimiter=separator, skipinitialspace=is_spaced, quoting=quoting, strict=True)
-            width = number = 0
+            width = number = 0  # the width is the header's, and 0 until that is read
             try:
                 for row in rows:
                     if not any(map(str.strip, row)) or (not width and _is_separator_hint("".join(row))):
@@ -83,16 +83,16 @@ class Table:
         They are if each line is a whole row, and some cell begins with a quote that doesn't enclose it.
         """
         width = 0
-        is_plain = False
+        has_stray_quote = False
         with self.open() as opened:
             for line in filter(str.strip, opened):
                 cells = line.rstrip("\n").rstrip("\t" * bool(width)).split("\t")
                 width = width or len(cells)
-                if width == 1 or line.count("\t") < width - 1 or len(cells) > width:
+                if width == 1 or line.count("\t") < width - 1 or len(cells) > width:  # one column, or no whole row
                     return False
-                if not is_plain and '"' in line:
-                    is_plain = any(cell.startswith('"') and not QUOTED.fullmatch(cell) for cell in cells)
-        return is_plain
+                if not has_stray_quote and '"' in line:
+                    has_stray_quote = any(cell.startswith('"') and not QUOTED.fullmatch(cell) for cell in cells)
+        return has_stray_quote
 
 
 def _problem_of(row: Sequence[str], width: int, separator: str) -> str:

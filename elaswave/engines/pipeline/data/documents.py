@@ -37,7 +37,7 @@ def encode_documents(tokenizer: Any, documents: Iterable[Iterable[str]], end: in
     opening, closing = _tokens_around_text(tokenizer)
     if end is not None and closing[-1:] != [end]:
         closing.append(end)
-    last_token = None  # of the present document
+    last_token = None  # of the present document; None until it has one
     pieces = (piece for parts in documents for piece in _pieces(tokenizer, parts))
     for batch in batches_of(pieces, lambda piece: len(piece.text)):
         encodings = tokenizer.encode_batch_fast([piece.text for piece in batch], add_special_tokens=False)
@@ -46,7 +46,7 @@ def encode_documents(tokenizer: Any, documents: Iterable[Iterable[str]], end: in
                 yield tokens if last_token is not None else opening + tokens
                 last_token = tokens[-1]
             if piece.is_last and last_token is not None:
-                yield closing[:-1] if last_token == end else closing
+                yield closing[:-1] if last_token == end else closing  # a text that ends with `end` gets no second one
                 last_token = None
 
 
@@ -90,9 +90,9 @@ def _pieces(tokenizer: Any, parts: Iterable[str]) -> Iterator[Piece]:
     position = PIECE_CHARACTERS  # in `text`, where the next cut is tried
     for part in parts:
         text += part
-        start = 0
+        start = 0  # in `text`, where the next piece begins, with its context
         while position + CUTS_TRIED + CONTEXT_CHARACTERS < len(text):
-            if cut := _find_cut(tokenizer, text, position):
+            if cut := _find_cut(tokenizer, text, position):  # (its position, the tokens in the context before it)
                 yield Piece(text[start : cut[0]], context_tokens, is_last=False)
                 position, context_tokens = cut
                 start = position - CONTEXT_CHARACTERS

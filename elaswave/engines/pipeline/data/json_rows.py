@@ -24,7 +24,7 @@ def _values(file: Path, text: TextIO) -> Iterator[Any]:
     """Yield the values of a file that has one in each line. An array, or indented objects, are read at once."""
     for number, line in enumerate(text, 1):
         content = line.strip()
-        is_whole = content.endswith("}") and not content.startswith("[")
+        is_whole = content.endswith("}") and not content.startswith("[")  # else the rest of the file is parsed with it
         for value in _parse(file, content if is_whole or not content else line + text.read(), number):
             if isinstance(value, list):
                 yield from ({"text": row} if isinstance(row, str) else row for row in value)

@@ -77,7 +77,7 @@ class _Descriptor:
         if abs(SYSTEM.wall() - stamp[2] / 1e9) < TICK_S:
             time.sleep(TICK_S)
         size = stamp[0]
-        if size <= PROBES * PROBE_BYTES:
+        if size <= PROBES * PROBE_BYTES:  # the probes would cover all of it
             whole = self._digest(size, [0], size)
             return KnownFile(self.name, stamp, whole, whole)
         probe = self._digest(size, [(size - PROBE_BYTES) * n // (PROBES - 1) for n in range(PROBES)], PROBE_BYTES)
@@ -135,8 +135,8 @@ class Reader:
     def read(self, offset: int, count: int) -> np.ndarray:
         """Read `count` bytes at `offset`. If the file has changed, retry briefly, as it may be being copied back."""
         deadline = None
-        earlier: object = None
-        while self._error is None:
+        earlier_state: object = None  # the stamp or the errno of the try before
+        while self._error is None:  # a refusal is final
             try:
                 opened = self._kept or _recently_opened(self, self._attempt)
                 self._kept = opened if self._stays_open else None
@@ -148,13 +148,13 @@ class Reader:
             except OSError as error:
                 state, is_same, why = error.errno, False, f"cannot be read: {error.strerror}"
             deadline = deadline or Deadline(COPYING_S_MAX)
-            if deadline.passed() or (state == earlier and not is_same):
+            if deadline.passed() or (state == earlier_state and not is_same):  # it differs, and nobody writes it
                 self._error = ConfigError(self._key, self.file.name, f"{why}; {self._remedy}, and resume")
             elif not is_same:
                 time.sleep(QUIET_S)
                 self._kept = None
-                self._attempt += 1
-            earlier = state
+                self._attempt += 1  # so the file is opened again, as it may have been replaced
+            earlier_state = state
         raise self._error
 
     def _is_same(self, opened: _Descriptor) -> bool:

@@ -47,7 +47,7 @@ def chat_of(row: Row) -> Chat:
         raise row.refuse(f"has no message of the role {ASSISTANT}, only of {names}; rename the role, or remove the row")
     if row.system and messages[0]["role"] != SYSTEM:
         messages.insert(0, {"role": SYSTEM, "content": row.system})
-    elif row.system.strip() not in messages[0]["content"]:
+    elif row.system.strip() not in messages[0]["content"]:  # an empty system prompt is in any text
         raise row.refuse("has one system prompt in a column, and another in message 1; remove one of them")
     prompt_messages = len(messages) - len(row.value) if row.prompt else 0
     return Chat(messages, prompt_messages, frozenset(index + len(messages) - len(given) for index in skipped))
@@ -59,9 +59,9 @@ def _message(row: Row, number: int, given: object) -> dict[str, Any]:
     if not isinstance(role := message.get("role"), str):
         raise row.refuse(f"has no role in message {number}; give each message a role and a content")
     plain_role = unicodedata.normalize("NFKC", role).casefold().strip(" \t\n.:")
-    if plain_role == CALL:
+    if plain_role == CALL:  # ShareGPT gives a tool call as a message of this role
         message[CALL] = message.pop("content", "")
-    if call := message.pop(CALL, None):
+    if call := message.pop(CALL, None):  # templates know only `tool_calls`
         try:
             call = json.loads(call) if isinstance(call, str) else call
         except ValueError as error:
@@ -96,7 +96,7 @@ def tools_of(row: Row) -> list[Any] | None:
     tools = (
         [json.loads(tool) if isinstance(tool, str) else tool for tool in tools] if isinstance(tools, list) else tools
     )
-    if tools and not row.columns.get("tools"):
+    if tools and not row.columns.get("tools"):  # the column `functions` has them without this wrapper
         return [{"type": "function", "function": function} for function in tools]
     return tools or None
 

@@ -41,7 +41,7 @@ class ReadAhead:
         self.sources = dataset.sources if isinstance(dataset, CollatedDataset) else {"source": dataset}
         self.stream = dataset if isinstance(dataset, StreamDataset) else None
         self.around_loading: Callable[[], AbstractContextManager[object]] = nullcontext
-        self._is_on = getattr(dataset, "repeatable", False)
+        self._can_prefetch = getattr(dataset, "repeatable", False)
         self._reads: dict[tuple[Read[Any], Sequence[int], int | None], Future[Any]] = {}
         self._lock = threading.Lock()
         self._began_s = SYSTEM.monotonic()
@@ -78,7 +78,7 @@ class ReadAhead:
 
     def _reading(self, wanted: Iterable[tuple[Read[Any], SampleIds]]) -> Generator[None]:
         """Run the body of `reading`. A data set that can't be prefetched only gets a warning if steps wait for it."""
-        if not self._is_on:
+        if not self._can_prefetch:
             if self._waited_s > max(WAITED_MIN_S, WAITED_SHARE * (SYSTEM.monotonic() - self._began_s)):
                 warn_once(worker_log, WAITS)
             yield
@@ -90,7 +90,7 @@ class ReadAhead:
             for read, ids in wanted:
                 key = read, tuple(ids), ids.first
                 self._reads[key] = earlier.get(key) or thread.submit(self._read, read, ids)
-            del earlier
+            del earlier  # frees the batches that are no longer wanted, before the passes run
             yield
         finally:
             thread.shutdown(cancel_futures=True)

@@ -59,7 +59,7 @@ def rows_of(file: Path, data: Data) -> Iterator[Row]:
         row = Row(file, number, layout.column, given[layout.column], columns, layout.has_prompt)
         if are_chats_saved is None:
             are_chats_saved = all(SAVED_CHAT.match(str(text)) for text in [row.value, *[row.prompt] * row.has_prompt])
-        if isinstance(row.value, str) and (are_chats_saved or layout.expects_lists):
+        if isinstance(row.value, str) and (are_chats_saved or layout.expects_lists):  # a list, saved as a text
             row = _parse_saved_lists(row)
         if row.value != [] or row.prompt:
             yield row.as_instructed() if INSTRUCTION in columns else row
@@ -145,7 +145,7 @@ def _arrow_rows(file: Path, data: Data) -> Iterator[Mapping[str, Any]]:
         if not layouts:
             raise _no_such_column(data, str(file), list(features), "name other files")
         if features.keys().isdisjoint(MARKING_COLUMNS):
-            del layouts[1:]
+            del layouts[1:]  # without such columns, no row is marked
         names = list(dict.fromkeys(name for layout in layouts for name in (layout.column, *layout.further.values())))
         for batch in table.iter_batches(ROWS_READ, columns=names) if is_parquet else table:
             values = features.decode_batch(batch.select(names).to_pydict())

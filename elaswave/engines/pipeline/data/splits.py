@@ -110,7 +110,7 @@ def trained_files(splits: Splits, path: Path) -> list[Path]:
         raise ConfigError(
             "data.path", str(path), f"has the splits {known}, and of none {in_words(splits[''])}; {remedy}"
         )
-    if len(candidates) != 1 and "" not in splits:
+    if len(candidates) != 1 and "" not in splits:  # "" has the files that name no split
         why = f"has the splits {known}, and none is {TRAIN}; name the folder of one, or a pattern of its files"
         raise ConfigError("data.path", str(path), why)
     return splits[candidates[0] if candidates else ""]
@@ -130,11 +130,11 @@ def splits_of_data(names: Names, path: Path) -> Splits:
     splits = by_words(names)
     if "" not in splits or any(split and _is_for_training(split) for split in splits):
         return splits
-    known = {word for file in splits[""] for word in names[file].others}
+    unsplit_words = {word for file in splits[""] for word in names[file].others}
 
     def split_of(file: Path, name: Name) -> str:
-        is_like_others = known.issuperset(name.others)
-        if name.split and is_like_others != name.is_last:
+        is_like_others = unsplit_words.issuperset(name.others)
+        if name.split and is_like_others != name.is_last:  # its words and their order disagree
             remedy = f"rename it, or {NAME_THE_FILES}"
             raise ConfigError("data.path", str(path), f"{file} may be of the split {name.split}, or not; {remedy}")
         return name.split if is_like_others else ""
@@ -164,10 +164,10 @@ def splits_of_texts(names: Names, root: Path) -> Splits:
         x: name for x, name in plain.items() if name.others in train_words or (not name.others and x.parent == root)
     }
     splits = dict(by_words(certain))
-    if splits.keys() <= {TRAIN}:
+    if splits.keys() <= {TRAIN}:  # nothing is surely held out, so all is trained
         return {"": list(names)}
     others = [file for file in names if file not in certain]
-    if TRAIN not in splits or len(others) > len(splits[TRAIN]) + FEW:
+    if TRAIN not in splits or len(others) > len(splits[TRAIN]) + FEW:  # then the other files are the corpus
         trained = [*splits.get(TRAIN, ()), *others]
         return splits | {TRAIN: trained} if trained else splits
     return splits | grouped(("", file) for file in others if not is_companion(file))

@@ -98,14 +98,14 @@ class TokenBatches:
         inputs = {"input_ids": tokens}
         columns = torch.arange(tokens.shape[1])
         if self._format.has_positions:
-            is_last = targets == DOCUMENT_START
-            if self._format.document_end is not None:  # in a chat, that token may end a turn
-                is_stream = torch.stack([labels[:1] for _, labels in samples]) != DOCUMENT_START
-                is_last |= is_stream & (tokens == self._format.document_end)
-            starts = (columns * is_last.roll(1, 1)).cummax(1).values  # the column in which each token's document begins
+            ends_document = targets == DOCUMENT_START
+            if self._format.document_end is not None:  # only without labels: in a chat, that token may end a turn
+                is_unlabeled = torch.stack([labels[:1] for _, labels in samples]) != DOCUMENT_START
+                ends_document |= is_unlabeled & (tokens == self._format.document_end)
+            starts = (columns * ends_document.roll(1, 1)).cummax(1).values  # the first column of each token's document
             inputs["position_ids"] = columns - starts
             # Nothing in a document tells how the next one begins, so that is no target, as in transformers' packing.
-            targets = targets.masked_fill(is_last, IGNORED)
+            targets = targets.masked_fill(ends_document, IGNORED)
         if self._format.marks_padding:
             inputs["token_mask"] = columns < torch.tensor([[sample.shape[1] - 1] for sample in samples])
         return inputs if len(inputs) > 1 else tokens, targets

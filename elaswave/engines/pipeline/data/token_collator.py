@@ -32,7 +32,7 @@ def token_collator(model: LoadedLM, dataset: object, collate: Collate | None) ->
 def _inputs_and_targets(model: LoadedLM, collate: Collate, samples: list[Any]) -> Any:
     """Collate samples, and split a transformers batch into its inputs and the next-token targets from its labels."""
     batch = collate(samples)
-    if not isinstance(batch, Mapping):
+    if not isinstance(batch, Mapping):  # it is a pair of inputs and targets already
         return batch
     _check_keys(batch)
     inputs = dict(batch)

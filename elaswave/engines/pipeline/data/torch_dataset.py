@@ -156,9 +156,9 @@ class MapDataset(CollatedDataset):
             raise self.refuse("has no samples; see that it finds its files, and that no filter drops them all")
         self.check_sample(self.sample(0))
         if self._collate is not default_collate:
-            self.probes = range(min(PROBES, len(dataset)))
+            self.probes = range(min(PROBES, len(dataset)))  # with its own collate, samples may differ in size
         if callable(work := getattr(dataset, "work", None)):
-            self.work: Callable[[int], float] = work
+            self.work: Callable[[int], float] = work  # the data set's estimate of a sample's cost, by index
 
     def __len__(self) -> int:
         return self._length
@@ -231,7 +231,7 @@ class StreamDataset(CollatedDataset):
 
     def follow_change(self) -> None:
         """Handle a change of the stream by the script, after which earlier samples can't be read again as they were."""
-        self._is_changed = self.place > 0
+        self._is_changed = self.place > 0  # `place` is the step's first sample; a change before any is harmless
         if self._is_changed and self.repeatable:
             raise self.refuse("the script has changed this stream, which is read ahead; remove `repeatable = True`")
         if self.place < self._next_index <= PROBES and self._stream is not self._dataset:
@@ -247,6 +247,7 @@ class StreamDataset(CollatedDataset):
         """Return `use` of these samples, reading the stream up to them; from its start if some are no longer kept."""
 
         def make(seed_sample: SeedSample) -> Any:
+            # An empty `_identity`, the digest of the first samples, means that the stream is yet to be read.
             if not self._identity or any(index < self._next_index and index not in self._kept for index in ids):
                 self._read_from_start(seed_sample)
             while self._next_index <= max(ids):
@@ -260,7 +261,7 @@ class StreamDataset(CollatedDataset):
 
     def _read_from_start(self, seed_sample: SeedSample) -> None:
         """Read the first samples, and check that they are the same as the first time."""
-        if self._is_changed and self._identity:
+        if self._is_changed and self._identity:  # the samples that were read first can't be expected again
             raise self._refuse_change()
         self._kept.clear()
         self._error = None
@@ -276,7 +277,7 @@ class StreamDataset(CollatedDataset):
             if identity == (self._identity or identity):  # the first reading, or the same samples again
                 self._identity = identity
                 return
-        elif not self._identity:
+        elif not self._identity:  # there are no samples, and it is the first reading
             raise self.refuse("yields no samples; see that it finds its files, and that it hasn't been read before")
         why = "cannot be read again from its start, though samples are needed that are no longer kept; give an"
         raise self.refuse(f"{why} IterableDataset whose __iter__ reopens the source and yields the same samples")
@@ -292,7 +293,7 @@ class StreamDataset(CollatedDataset):
         """Return the stream's next sample, starting it again at its end; raise ConfigError if it can't restart."""
         if self._error is not None:  # a generator that has raised would seem to be at its end
             raise self._error
-        for _ in range(2):
+        for _ in range(2):  # the second try reads the restarted stream
             try:
                 return next(self._stream)  # a `for` would call `__iter__`, which may start the stream again
             except StopIteration:

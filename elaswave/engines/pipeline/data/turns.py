@@ -2,6 +2,7 @@
 
 An answer begins after the *prompt*, such as `<|im_start|>assistant`, and ends with a *stop*, such as `<|im_end|>`. Both
 are learned from chats of placeholders, so a real chat is rendered once, and the template may rewrite earlier answers.
+A *call* is an answer that calls a tool, and may have a stop of its own.
 Texts are compared by *words*: an added token, a `<tag>`, or else a single character.
 """
 
@@ -40,6 +41,8 @@ class Turns:
         """Learn prompts and stops from what `render(messages, add_generation_prompt=...)` puts around placeholders."""
         whole_words = map(re.escape, sorted(added_tokens, key=len, reverse=True))
         self._words = re.compile("|".join([*whole_words, r"<[^<>\s]+>", "."]), re.DOTALL).findall
+        # `CHAT` has two rounds. `opening` is what both have between question and answer, and `header` is that text
+        # without the end of the question's turn. `ending` follows the last answer, and `stop` an earlier one.
         text = render(CHAT)
         prompt = _after(render(CHAT[:1], add_generation_prompt=True), QUESTION)
         behind_question = _after(render(CHAT[:1]), QUESTION)
@@ -48,14 +51,14 @@ class Turns:
         prompt = opening if prompt.strip() in between_rounds else prompt  # the template has no prompt of its own
         opening = self._common_prefix(opening, prompt)
         header = opening.removeprefix(self._common_prefix(opening, behind_question)).strip() or opening.strip()
-        prompts = {header: _after(prompt, header)}
+        prompts = {header: _after(prompt, header)}  # what begins every answer -> what may follow it in a prompt
 
         ending = _after(text, LAST_ANSWER)
         ending = self._first_word(ending) if header in ending else ending  # it prompts without being asked
         ends_of_turn = (self._common_prefix(between_rounds, other) for other in (ending, behind_question))
         stop = next(filter(str.strip, ends_of_turn), self._first_word(between_rounds))
         stops = [ending, stop]
-        self._own_call_stop = ""  # one that only the assistant writes
+        self._own_call_stop = ""  # the stop of a tool call, if only the assistant writes it
         # Where the next role's token ends a turn, the last answer of a chat has no stop.
         self._missing_stop = self._missing_call_stop = "" if ending.strip() else stop.removeprefix(ending)
 
@@ -68,12 +71,14 @@ class Turns:
                 break
 
         # Some templates begin a new message of the assistant between a thought and its answer.
-        self._reopens = header in _after(text, THOUGHT).partition(LAST_ANSWER)[0]
+        self._prompts_after_thought = header in _after(text, THOUGHT).partition(LAST_ANSWER)[0]
         ends = {stop.strip(): stop[len(stop.rstrip()) :] for stop in stops}
         self._prompt = re.compile(self._pattern(prompts))
-        self._stop = re.compile(f"(?:{self._pattern(ends)})" + f"(?!{re.escape(header)})" * self._reopens)
+        self._stop = re.compile(f"(?:{self._pattern(ends)})" + f"(?!{re.escape(header)})" * self._prompts_after_thought)
         self.markers = re.compile(self._pattern(dict.fromkeys([*prompts, *ends], "")))
-        final_stops = [end for end in ends if end and not (self._reopens and end + header in _after(text, THOUGHT))]
+        final_stops = [
+            end for end in ends if end and not (self._prompts_after_thought and end + header in _after(text, THOUGHT))
+        ]
         self.final_words = list(dict.fromkeys(self._words(end)[-1] for end in final_stops))
 
     def _learn_tools(
@@ -86,9 +91,9 @@ class Turns:
         text = render(chat)
         before_result = _after(text, ARGUMENT).partition(RESULT)[0]
         call_end = self._common_prefix(before_result, _after(render(chat[:2]), ARGUMENT))
-        if not call_end or stop.strip() in before_result:
+        if not call_end or stop.strip() in before_result:  # a call ends with the usual stop
             call_stop = ""
-        elif self._missing_stop:
+        elif self._missing_stop:  # the next role's token ends a turn, and so a call
             call_stop = self._first_word(before_result.removeprefix(call_end))
         else:
             call_stop = self._own_call_stop = self._last_tags(call_end)
@@ -111,12 +116,13 @@ class Turns:
         position = 0
         for stop in self._stop.finditer(text):
             if prompts := list(self._prompt.finditer(text, position, stop.start())):
-                spans.append((prompts[0 if self._reopens else -1].end(), stop.end()))
-            elif spans and stop[0].strip() == self._own_call_stop:  # a call that goes on with the turn before it
+                # The last prompt begins the answer, or the first one if the template prompts again after a thought.
+                spans.append((prompts[0 if self._prompts_after_thought else -1].end(), stop.end()))
+            elif spans and stop[0].strip() == self._own_call_stop:  # a tool call without a prompt extends the answer
                 spans[-1] = spans[-1][0], stop.end()
             else:
-                continue
-            position = stop.start()
+                continue  # this stop ends a message of another role
+            position = stop.start()  # not its end, as a prompt may begin with the stop before it
         return spans
 
     def through_stop(self, text: str, span: Span) -> Span:

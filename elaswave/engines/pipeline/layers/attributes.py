@@ -53,7 +53,7 @@ def _agree(tensor: torch.Tensor, other: torch.Tensor) -> bool:
     """Return whether two tensors match: integers exactly, floats by their relative error, with NaN and inf as 0."""
     if tensor.shape != other.shape or tensor.dtype is not other.dtype:
         return False
-    if tensor.is_meta:
+    if tensor.is_meta:  # it has no values to compare
         return True
     if not (tensor.is_floating_point() or tensor.is_complex()):
         return torch.equal(tensor.to_dense(), other.to_dense())

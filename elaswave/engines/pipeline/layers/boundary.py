@@ -103,7 +103,7 @@ def _take_apart(output: Any) -> Activations:
         if tensor.dtype not in DTYPES or tensor.layout is not torch.strided or tensor.is_nested:
             kind = "nested" if tensor.is_nested else f"{tensor.dtype}, {tensor.layout}"
             raise Unsendable(f"a tensor of the kind {kind}; pass a dense tensor of a usual dtype")
-    if type(nesting) is int:
+    if type(nesting) is int:  # the output is a single tensor
         return Activations([_dense_and_aligned(output)])
     activations = _with_overlaps_as_views([*indices], nesting)
     if (size := len(description_of(to_message(activations)))) > DESCRIPTION_BYTES_MAX:
@@ -135,11 +135,11 @@ class Boundary(torch.autograd.Function):
             return None
         if gradient.layout is not torch.strided:
             gradient = gradient.to_dense()
-        if _is_plain(gradient):
+        if _has_plain_memory(gradient):
             if gradient.stride() == ctx.strides:
                 return gradient
             dims = zip(gradient.shape, gradient.stride(), ctx.strides, strict=True)
-            if all(size == 1 or stride == wanted for size, stride, wanted in dims):
+            if all(size == 1 or stride == wanted for size, stride, wanted in dims):  # only dims of size 1 differ
                 return gradient.as_strided(gradient.shape, ctx.strides)
         return gradient.new_empty_strided(gradient.shape, ctx.strides).copy_(gradient)
 
@@ -202,14 +202,14 @@ def _dense_and_aligned(x: torch.Tensor) -> torch.Tensor:
     """Return a tensor itself if it is dense and aligned, and otherwise such a copy."""
     if not (x.is_contiguous() or _is_dense(x)):
         return x.contiguous()
-    return x if _is_plain(x) else _dense_copy(x)
+    return x if _has_plain_memory(x) else _dense_copy(x)
 
 
 def _dense_copy(x: torch.Tensor) -> torch.Tensor:
     return x.new_empty_strided(x.shape, x.stride()).copy_(x)
 
 
-def _is_plain(x: torch.Tensor) -> bool:
+def _has_plain_memory(x: torch.Tensor) -> bool:
     """Return whether a tensor is aligned as a new one, and its memory holds its values, not their conjugates."""
     is_misaligned = x.data_ptr() % ALIGNMENT if x.is_cpu else x.storage_offset()
     return not (is_misaligned or x.is_conj() or x.is_neg())
@@ -238,10 +238,11 @@ def _with_overlaps_as_views(tensors: Sequence[torch.Tensor], nesting: Nesting) -
         for x in overlapping:
             views[x] = View(len(spans), tuple(x.shape), x.stride(), int(x.storage_offset()) - start, x.requires_grad)
         spans.append(_dense_and_aligned(_common_base(overlapping).as_strided((stop - start,), (1,), start)))
-    others = {x: index for index, x in enumerate((x for x in tensors if x not in views), len(spans))}
-    leaves = [views[x] if x in views else others[x] for x in tensors] if views else ()
-    users = Counter(x.untyped_storage() for x in tensors)
-    separate = (x.clone() if users[x.untyped_storage()] > 1 and _is_read_only(x) else x for x in others)
+    index_of_other = {x: index for index, x in enumerate((x for x in tensors if x not in views), len(spans))}
+    leaves = [views[x] if x in views else index_of_other[x] for x in tensors] if views else ()
+    sharers = Counter(x.untyped_storage() for x in tensors)
+    # Read-only views, as from `chunk`, get memory of their own, so that the next layer may change them in place.
+    separate = (x.clone() if sharers[x.untyped_storage()] > 1 and _is_read_only(x) else x for x in index_of_other)
     return Activations([*spans, *map(_dense_and_aligned, separate)], nesting, leaves)
 
 

@@ -38,13 +38,13 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[]
     """
     by_name = grouped([(name, (table, table.data, table.to(dtype))) for name, table in _float32_candidates(layer)])
 
-    def keep_wide(names: Container[str]) -> None:
+    def keep_float32_only(names: Container[str]) -> None:
         for name, tables in by_name.items():
             for table, wide, narrow in tables:
                 table.data = wide if name in names else narrow
 
-    def dtypes_with(names: Container[str]) -> list[torch.dtype] | None:
-        keep_wide(names)
+    def output_dtypes_keeping(names: Container[str]) -> list[torch.dtype] | None:
+        keep_float32_only(names)
         try:
             return [tensor.dtype for tensor in outputs()]
         except (RuntimeError, ValueError, TypeError, AssertionError) as error:
@@ -52,15 +52,15 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[]
                 raise
             return None
 
-    with_all = dtypes_with(by_name)
-    if with_all is not None and torch.float32 not in with_all:
+    dtypes_keeping_all = output_dtypes_keeping(by_name)
+    if dtypes_keeping_all is not None and torch.float32 not in dtypes_keeping_all:  # no buffer widens an output
         return
-    expected = dtypes_with(())
+    expected = output_dtypes_keeping(())  # None if the layer fails even so; then casting is no remedy
     kept: list[str] = []
     for name in by_name:
-        if expected is None or dtypes_with([*kept, name]) == expected:
+        if expected is None or output_dtypes_keeping([*kept, name]) == expected:
             kept.append(name)
-    keep_wide(kept)
+    keep_float32_only(kept)
     for name, tables in by_name.items():
         if name not in kept and not all(torch.equal(wide, narrow) for _, wide, narrow in tables):
             _check_rounding(name, [table for table, _, _ in tables], outputs)

@@ -61,14 +61,14 @@ def is_of_user(kind: type) -> bool:
 def variables_of(things: Iterable[Any]) -> dict[str, Variable]:
     """Return, by unique names, the globals, closure cells and class attributes that the objects' user code uses."""
     variables: dict[str, Variable] = {}
-    seen: dict[object, Any] = {}
+    seen: dict[object, Any] = {}  # keyed by ids; the values keep the objects alive, so no id is reused
     queue = [*things]
 
     def add(prefix: object, name: str, holder: Any) -> None:
         variable = Variable(name, holder)
         queue.extend(values := [*variable.values()])
         is_code = values and issubclass(type(values[0]), _CODE)
-        if not is_code and (id(holder), name) not in seen:
+        if not is_code and (id(holder), name) not in seen:  # code is only searched, and is no variable
             seen[id(holder), name] = holder
             label = f"{prefix}:{name}"
             while label in variables:  # closures of one function
@@ -91,7 +91,7 @@ def _follow(thing: Any, add: Callable[[object, str, Any], None]) -> Iterable[Any
     if kind is FunctionType:
         if is_user_code(thing.__code__.co_filename):
             _add_of_function(thing, add)
-        return [*filter(None, [vars(thing).get("__wrapped__")])]
+        return [*filter(None, [vars(thing).get("__wrapped__")])]  # the function under a decorator
     if issubclass(kind, type):
         for name in [*vars(thing)] if is_of_user(thing) else ():
             if not name.startswith("__") or name == "__call__":

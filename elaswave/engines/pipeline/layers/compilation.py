@@ -92,7 +92,7 @@ class LayerCompiler:
 
     def _forward(self, name: str, shapes: set[object], forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
         """Call the `forward` of the layer `name` compiled; `shapes` has those of its inputs in training so far."""
-        if torch.is_grad_enabled():
+        if torch.is_grad_enabled():  # evaluations run uncompiled, so their shapes don't count
             shapes.add(tuple(tensor.shape for tensor in tensors_in(args)))
         if len(shapes) > SHAPES_MAX:
             why = f"layer {name} gets inputs of more than {SHAPES_MAX} shapes, and each takes a compilation"

@@ -46,7 +46,7 @@ def describe(value: Any, indices: dict[torch.Tensor, int]) -> Nesting:
 
 def build(nesting: Nesting, tensors: Sequence[torch.Tensor]) -> Any:
     """Return the value that `nesting` describes, with these tensors in new containers."""
-    if type(nesting) is int:
+    if type(nesting) is int:  # the index of a tensor
         return tensors[nesting]
     name, *parts = nesting
     if name == SCALAR:
@@ -55,7 +55,7 @@ def build(nesting: Nesting, tensors: Sequence[torch.Tensor]) -> Any:
     parts = [build(part, tensors) for part in parts]
     if issubclass(kind, tuple | list):
         return tuple.__new__(kind, parts) if hasattr(kind, "_fields") else kind(parts)  # type: ignore[bad-argument-type]
-    items = dict(zip(parts[::2], parts[1::2], strict=True))
+    items = dict(zip(parts[::2], parts[1::2], strict=True))  # keys and values alternate
     if issubclass(kind, dict | frozendict):
         return kind(**items) if dataclasses.is_dataclass(kind) else kind(items)  # transformers' outputs are both
     value = kind.__new__(kind)  # type: ignore[no-matching-overload]  # `__post_init__` has run already

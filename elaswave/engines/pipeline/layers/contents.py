@@ -84,7 +84,7 @@ class _Container:
 
     def changed_keys(self) -> list[Any]:
         """Return the keys that have other values by now; None stands for the whole container."""
-        if not isinstance(self.saved, dict):
+        if not isinstance(self.saved, dict):  # a list, set or deque, or a long container with only its length saved
             has_same = self.is_long or all(map(is_, [*self.thing], self.saved, strict=False))
             return [] if has_same and len(self.thing) == self.length else [None]
         pairs = (
@@ -94,7 +94,7 @@ class _Container:
             key if type(key) is str else None
             for key, before, now in pairs
             if before is not now and not is_jobs_own(key)
-            if type(key) is str or not is_jobs_own(now if before is MISSING else before)
+            if type(key) is str or not is_jobs_own(now if before is MISSING else before)  # hooks have int keys
         ]
 
     def restore(self) -> None:
@@ -116,15 +116,15 @@ class _Array:
     def __init__(self, thing: Any, *, is_exact: bool) -> None:
         """Save all bytes if `is_exact` or the array is small, and else about `SAMPLES` evenly spaced elements."""
         self.thing = thing
-        self._is_whole = is_exact or thing.nbytes <= COPIED_MAX
+        self._has_all_bytes = is_exact or thing.nbytes <= COPIED_MAX
         if isinstance(thing, np.ndarray):
             is_flat = thing.flags.c_contiguous and thing.flags.writeable and not thing.dtype.hasobject
             values = torch.from_numpy(thing.reshape(-1).view(np.uint8)) if is_flat else None
         else:  # reading a device's memory would make the host wait
             is_read = (thing.is_cpu or is_exact) and not (thing.is_meta or thing.is_conj() or thing.is_neg())
             values = thing.data.as_strided((thing.numel(),), (1,)) if is_read and thing.is_contiguous() else None
-        self._is_whole &= values is not None
-        if values is not None and not self._is_whole:
+        self._has_all_bytes &= values is not None
+        if values is not None and not self._has_all_bytes:
             values = values[:: len(values) // SAMPLES + 1, None]
         self._bytes = torch.empty(0) if values is None else values.view(torch.uint8)
         self._saved = self._bytes.clone()
@@ -134,7 +134,7 @@ class _Array:
         """Return a tensor's address, and its version if only a sample of its bytes is saved; None for an array."""
         if isinstance(self.thing, np.ndarray):
             return None
-        return self.thing.data_ptr(), 0 if self._is_whole else self.thing._version
+        return self.thing.data_ptr(), 0 if self._has_all_bytes else self.thing._version
 
     def has_changed(self) -> bool:
         return self._saved_address_and_version != self._address_and_version() or not torch.equal(
@@ -142,7 +142,7 @@ class _Array:
         )
 
     def restore(self) -> None:
-        if self._is_whole:
+        if self._has_all_bytes:
             self._bytes.copy_(self._saved)
 
 
@@ -184,18 +184,18 @@ class Contents:
         while queue:
             path, slot, thing, depth = queue.popleft()
             if (known := self._reached.get(id(thing))) is not None:
-                known.paths.append(slot)
+                known.paths.append(slot)  # a further slot that holds an object which is recorded already
             elif id(thing) not in self._skipped:
                 queue += self._record(path, slot, thing, depth, table_of if len(path) == 1 else None)
         states = [state for _, state in self._containers]  # flattened below, for the fast path of `changes`
         self._views = [state.view for state in states]
         self._lengths = [state.length for state in states]
-        self._filled = [state.view for state in states if state.saved]
+        self._filled_views = [state.view for state in states if state.saved]
         saved = (state.saved for state in states if state.saved)
         self._values = [*chain.from_iterable(x.values() if isinstance(x, dict) else x for x in saved)]
 
     def _record(
-        self, path: Path, slot: Path, thing: Any, depth: int, own_table_of: Any
+        self, path: Path, slot: Path, thing: Any, depth: int, root_table_of: Any
     ) -> Iterator[tuple[Path, Path, Any, int]]:
         """Snapshot one object, and yield (path, path of its slot, child, remaining depth) for each child to visit."""
         self.things[id(thing)] = thing
@@ -208,10 +208,10 @@ class Contents:
         if issubclass(kind, nn.Module):
             self.modules[vars(thing).get(ORIGIN, id(thing))] = thing, path
             self.module_at[path] = thing
-            depth = DEPTH_MAX + 1
-            for name in vars(thing).get(FROZEN, ()):
+            depth = DEPTH_MAX + 1  # the depth counts anew within each module
+            for name in vars(thing).get(FROZEN, ()):  # marking frozen weights as reached keeps them out
                 self._reached[id(thing._buffers.get(name))] = _Reached(path, [])
-        table = (own_table_of or table_of)(thing)
+        table = (root_table_of or table_of)(thing)
         if not depth or (table is None and not issubclass(kind, list | tuple | deque | set)):
             return
         entries = thing if table is None else table
@@ -219,7 +219,7 @@ class Contents:
             self._tables[path] = table
         if not isinstance(entries, tuple):
             self._containers.append((reached, _Container(entries)))
-        if len(entries) > ENTRIES_MAX and path[-1] != "_modules":
+        if len(entries) > ENTRIES_MAX and path[-1] != "_modules":  # submodules are visited however many they are
             return
         for key, part in [*(enumerate(entries) if table is None else table.items())]:
             if (
@@ -228,7 +228,7 @@ class Contents:
                 and not is_jobs_own(key)
             ):
                 part_path = (*path, str(key))
-                yield part_path, part_path if type(key) is str else slot, part, depth - 1
+                yield part_path, part_path if type(key) is str else slot, part, depth - 1  # only text keys are slots
 
     def slot(self, path: Path) -> Slot | None:
         """Return the attribute or dict entry at `path`; None if its holder is no table of this snapshot."""
@@ -239,11 +239,11 @@ class Contents:
         """Return the slots whose values were replaced or written into, each with the object that it held."""
         changes = {path: x.thing for reached, x in self._arrays if x.has_changed() for path in reached.paths}
         has_lengths = [*map(len, self._views)] == self._lengths
-        if has_lengths and all(map(is_, [*chain.from_iterable(self._filled)], self._values, strict=False)):
-            return changes
+        if has_lengths and all(map(is_, [*chain.from_iterable(self._filled_views)], self._values, strict=False)):
+            return changes  # the fast path: all containers still hold the same objects
         for reached, state in self._containers:
             for key in state.changed_keys() if state.length or state.thing else ():
-                if key is None:
+                if key is None:  # the container has changed as a whole
                     changes |= dict.fromkeys(reached.paths, state.thing)
                 else:
                     changes[*reached.path, key] = state.saved.get(key, MISSING)

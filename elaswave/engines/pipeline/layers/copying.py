@@ -31,7 +31,7 @@ def copy_of(module: nn.Module, replace: Callable[[nn.Parameter], nn.Parameter], 
     memo = shared_parts(module) | {id(original): replace(original) for original in module.parameters()}
     for part in module.modules():
         for name, buffer in part.named_buffers(recurse=False):
-            if shares_buffers or name in vars(part).get(FROZEN, ()):
+            if shares_buffers or name in vars(part).get(FROZEN, ()):  # frozen weights always share their memory
                 memo[id(buffer)] = buffer if shares_buffers else buffer.data
     originals = [*module.modules(), *(module.around if isinstance(module, ShellLayer) else ())]
     copied = copy.deepcopy(module, memo)
@@ -55,23 +55,23 @@ def note_origins(memo: dict[int, Any]) -> None:
 def shared_parts(root: object, skipped: Sequence[nn.Module] = ()) -> dict[int, Any]:
     """Return a `deepcopy` memo of what a copy shares with `root`: all that reaches no module, weight or buffer."""
     things = {id(root): root} | {id(module): module for module in skipped}
-    holders = defaultdict(list)
-    private = [*map(id, skipped)]  # ids of what is not shared; the `skipped` modules aren't searched
-    inside = {*map(id, root.modules())} if isinstance(root, nn.Module) else set()
+    holders = defaultdict(list)  # by an object's id, the ids of those that refer to it
+    copied_ids = [*map(id, skipped)]  # what the copy doesn't share; the `skipped` modules aren't searched
+    own_module_ids = {*map(id, root.modules())} if isinstance(root, nn.Module) else set()
     queue: list[Any] = [root]
     for thing in queue:
         parts = []
         if issubclass(type(thing), nn.Module):
             tables = [vars(thing)[name] for name in (*MODULE_TABLES, "_non_persistent_buffers_set")]
-            private += map(id, (thing, *tables, *tables[MODULE_TABLES.index("_buffers")].values()))
+            copied_ids += map(id, (thing, *tables, *tables[MODULE_TABLES.index("_buffers")].values()))
             hooks = [vars(thing)[name] for name in HOOKS]
             things |= {id(x): x for table in hooks for x in (table, *table.values())}
-            bound = [(table, hook) for table in hooks for hook in table.values() if inside & bound_to(hook)]
-            private += [id(x) for pair in bound for x in pair]
+            bound = [(table, hook) for table in hooks for hook in table.values() if own_module_ids & bound_to(hook)]
+            copied_ids += [id(x) for pair in bound for x in pair]  # a hook bound to a module must follow its copy
             parts = [*vars(thing).values(), *thing._modules.values()]
             queue += [hook for _, hook in bound]
         elif issubclass(type(thing), nn.Parameter):
-            private.append(id(thing))
+            copied_ids.append(id(thing))
         elif not issubclass(type(thing), torch.Tensor | RemovableHandle) and len(things) < OBJECTS_MAX:
             parts = gc.get_referents(thing)
         for part in parts:
@@ -80,9 +80,9 @@ def shared_parts(root: object, skipped: Sequence[nn.Module] = ()) -> dict[int, A
                 if id(part) not in things:
                     things[id(part)] = part
                     queue.append(part)
-    while private:  # whatever holds a private object is private, too
-        things.pop(key := private.pop(), None)
-        private += holders.pop(key, ())
+    while copied_ids:  # whatever holds a copied object must be copied, too
+        things.pop(key := copied_ids.pop(), None)
+        copied_ids += holders.pop(key, ())
     return {key: x.detach() if type(x) is torch.Tensor and x.grad_fn is not None else x for key, x in things.items()}
 
 

@@ -80,7 +80,7 @@ class _CountChoices:
         load = loads.setdefault(bias, experts.new_zeros(len(bias)))
         counts = torch.ones_like(experts)
         if (mask := COUNTED_TOKENS.get()) is not None and len(counts) % mask.numel() == 0:
-            counts.view(mask.numel(), -1).mul_(mask.reshape(-1, 1) != 0)
+            counts.view(mask.numel(), -1).mul_(mask.reshape(-1, 1) != 0)  # padding counts as 0
         load.index_add_(0, experts, counts)  # bincount would wait for a device
 
 

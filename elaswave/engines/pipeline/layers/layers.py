@@ -94,9 +94,9 @@ class Layers:
         self.is_built_in = loss is None and not script_layers and is_of_product(type(model).__module__)
         self.script_modules = ScriptModules(script_layers, self.names)
         skeletons = [self.skeleton(number) for number in range(self.num_layers)]
-        homes = {type(module).__module__ for skeleton in skeletons for module in skeleton.modules()}
-        is_known = all(is_of_product(home) or home.startswith("torch.nn.") for home in homes)
-        self.has_foreign_code = not (self.is_built_in and is_known)
+        python_modules = {type(module).__module__ for skeleton in skeletons for module in skeleton.modules()}
+        are_ours_or_torchs = all(is_of_product(home) or home.startswith("torch.nn.") for home in python_modules)
+        self.has_foreign_code = not (self.is_built_in and are_ours_or_torchs)
         self.modes = SimpleNamespace(training=None)
         for number, skeleton in enumerate(skeletons):
             check_layer(model, self.names[number], skeleton)
@@ -214,9 +214,9 @@ class Layers:
         module = self._build_untied(number)
         parameters = self._by_listed_name(number, module)
         for name, index in self.parameter_table.of_layer(number):
-            if index in self.script_modules.loaded_weights:
+            if index in self.script_modules.loaded_weights:  # `load_state_dict` has replaced the initial values
                 parameters[name].data.copy_(self.script_modules.loaded_weights[index])
-        for first, pairs in self._defined_elsewhere(number).items():
+        for first, pairs in self._defined_elsewhere(number).items():  # a tied weight starts as in its first layer
             source = self._by_listed_name(first, self._build_untied(first))
             for name, first_name in pairs:
                 parameters[name].data.copy_(source[first_name].data)
@@ -250,12 +250,12 @@ class Layers:
         for name in buffers.keys() & state.keys():
             buffers[name].detach().copy_(state[name])
         for parameter in parameters:
-            number, inside = parameter.uses[0]
+            number, inside = parameter.uses[0]  # the first layer that uses it, and its name there
             values = state.get(parameter.name)
             if values is not None and number in self.script_modules.modules:
                 self.script_modules.initial_values(self._of_script(number)[inside]).copy_(values)
         spec_parameters = self.layer_spec_parameters()
-        if any(parameters[index].name in state for index in spec_parameters):
+        if any(parameters[index].name in state for index in spec_parameters):  # kept until these layers are built
             self.script_modules.loaded_weights = {
                 index: self._values_to_load(index, state) for index in spec_parameters
             }
@@ -270,7 +270,7 @@ class Layers:
                     module = self._call_build(number, entry)
                 if skip_init.is_safe:
                     return self._checked(number, module)
-            self._needing_init.add(number)
+            self._needing_init.add(number)  # skipping the initialisation has failed, or was unsafe
         return self.build(number)
 
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
@@ -282,16 +282,20 @@ class Layers:
         if isinstance(entry, LayerSpec):
             return self.build_uninitialised(number)
         self.script_modules.keep_initial()
-        first = {self.parameter_table.parameters[index].uses[0] for _, index in self.parameter_table.of_layer(number)}
-        shared = {
+        defining_uses = {
+            self.parameter_table.parameters[index].uses[0] for _, index in self.parameter_table.of_layer(number)
+        }
+        reused_ids = {
             id(parameter)
             for name, parameter in self._of_script(number).items()
-            if (number, name) in first and dtype is parameter.dtype
+            if (number, name) in defining_uses and dtype is parameter.dtype
         }
         return self._copy_script_module(
             number,
             lambda parameter: (
-                parameter if id(parameter) in shared else with_same_hooks(parameter, torch.empty_like(parameter.data))
+                parameter
+                if id(parameter) in reused_ids
+                else with_same_hooks(parameter, torch.empty_like(parameter.data))
             ),
         )
 
@@ -373,7 +377,7 @@ class Layers:
 
     def _checked(self, number: int, module: nn.Module) -> nn.Module:
         """Return a new layer in its modes for training; raise ConfigError if its parameters differ from the table's."""
-        if number in self.script_modules.modules:
+        if number in self.script_modules.modules:  # a copy of the script's module has its parameters and modes
             return module
         shapes = tuple((name, tuple(parameter.shape)) for name, parameter in module.named_parameters())
         expected = tuple(
@@ -392,7 +396,7 @@ class Layers:
         if isinstance(entry, LayerSpec):
             with _seeded(self.seed if seed is None else seed, number):
                 module = self._call_build(number, entry)
-            if any(parameter.is_meta for parameter in module.parameters()):
+            if any(parameter.is_meta for parameter in module.parameters()):  # left from its build on the meta device
                 raise self._reused_layer_error(number)
             return module
         return self._copy_script_module(
@@ -434,7 +438,7 @@ class Layers:
                 module = self._call_build(number, spec)
         except Exception:  # some layers can't be built without values
             module = self._build_unchecked(number)
-        if any(not parameter.is_meta for parameter in module.parameters()):
+        if any(not parameter.is_meta for parameter in module.parameters()):  # reused ones would recur in a new build
             before = set(map(id, module.parameters()))
             if before & set(map(id, self._build_unchecked(number).parameters())):
                 raise self._reused_layer_error(number)

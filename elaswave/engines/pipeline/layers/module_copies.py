@@ -132,7 +132,7 @@ class ScriptModules:
         self.listed = {number: [*module.parameters()] for number, module in self.modules.items()}
         self._names = names
         self._aligned_digest: str | None = None
-        self._first_buffers: dict[str, tuple[nn.Module, str, torch.Tensor]] | None = None
+        self._buffers_at_start: dict[str, tuple[nn.Module, str, torch.Tensor]] | None = None
         self.loaded_weights: dict[int, torch.Tensor] = {}
         self._initial: dict[int, torch.Tensor] = {}
         self._has_committed_step = False
@@ -173,13 +173,13 @@ class ScriptModules:
         `copies`, the tensors are cloned, except frozen weights.
         """
         buffers = {}
-        for name, (owner, key, first) in (self._first_buffers or self._present_buffers()).items():
+        for name, (owner, key, first) in (self._buffers_at_start or self._present_buffers()).items():
             now = owner._buffers.get(key)
             fits = isinstance(now, torch.Tensor) and (now.shape, now.dtype) == (first.shape, first.dtype)
-            buffers[name] = now if fits else first
+            buffers[name] = now if fits else first  # for a removed or reshaped buffer, the one from the start
             if copies and key not in vars(owner).get(FROZEN, ()):
                 buffers[name] = buffers[name].clone()
-        return {} if self._first_buffers == {} else buffers
+        return {} if self._buffers_at_start == {} else buffers  # the training has started without any
 
     def persistent_buffers(self) -> dict[str, torch.Tensor]:
         """Return the buffers that belong in a state dict, by their names in checkpoints."""
@@ -197,7 +197,7 @@ class ScriptModules:
 
     def freeze_buffers(self) -> None:
         """Record the buffers and their digest once they are synchronized; from now on, only the script changes them."""
-        self._first_buffers = self._present_buffers()
+        self._buffers_at_start = self._present_buffers()
         self._aligned_digest = self.buffers_digest()
 
     def buffers_digest(self) -> str:
@@ -248,9 +248,9 @@ class ChangeWatch:
         ]
         by_id = {id(buffer.tensor): buffer.tensor for buffer in self._buffers}
         small = [buffer for buffer in by_id.values() if buffer.nbytes <= SMALL_BYTES]
-        self._small = _pack_together(small)
-        self._large = [buffer for buffer in self._buffers if buffer.tensor.nbytes > SMALL_BYTES]
-        self._frozen = {*marked(module, FROZEN)}
+        self._small = _pack_together(small)  # the bytes of all small buffers
+        self._large_buffers = [buffer for buffer in self._buffers if buffer.tensor.nbytes > SMALL_BYTES]
+        self._frozen_paths = {*marked(module, FROZEN)}
         self._large_before: list[torch.Tensor] = []
         self._parameter_versions: list[int] = []
         self.renew()
@@ -259,16 +259,16 @@ class ChangeWatch:
         """Take the buffers' present values as the baseline, and stop checking the `ignored` buffers."""
         paths = {buffer.path for buffer in ignored}
         self._buffers = [buffer for buffer in self._buffers if buffer.path not in paths]
-        self._large = [buffer for buffer in self._large if buffer.path not in paths]
+        self._large_buffers = [buffer for buffer in self._large_buffers if buffer.path not in paths]
         self._small_at_start = self._small.clone()
         # Only the bytes of a frozen weight count: PEFT parametrizes it in each forward, which raises its version.
-        self._buffer_versions = [None if x.path in self._frozen else x.tensor._version for x in self._buffers]
+        self._buffer_versions = [None if x.path in self._frozen_paths else x.tensor._version for x in self._buffers]
 
     def begin(self) -> None:
         """Count a forward pass; in some passes, save buffers and parameter versions, which `end` compares."""
         self._num_passes += 1
         if self._checks_fully():
-            self._large_before = [bytes_of(buffer.tensor).clone() for buffer in self._large]
+            self._large_before = [bytes_of(buffer.tensor).clone() for buffer in self._large_buffers]
             self._parameter_versions = [parameter._version for _, parameter in self._parameters]
 
     def end(self) -> list[WatchedBuffer]:
@@ -277,7 +277,7 @@ class ChangeWatch:
             buffer
             for buffer, version in zip(self._buffers, self._buffer_versions, strict=True)
             if buffer.owner_buffers.get(buffer.key) is not buffer.tensor
-            or version not in (None, buffer.tensor._version)
+            or version not in (None, buffer.tensor._version)  # None marks a frozen weight, whose version doesn't count
         ]
         compares_small = self._checks_fully() or self._small.is_cpu  # on a device, a comparison would block the host
         if self._buffers and compares_small and not torch.equal(self._small, self._small_at_start):
@@ -288,7 +288,7 @@ class ChangeWatch:
                     remedy = "to shorten its rows, use nn.Embedding(max_norm=...)"
                     why = f"changes its parameter {path} in forward; {KEEP_NOTHING}; {remedy}"
                     raise ConfigError("model", f"layer {self._name}", why)
-            pairs = zip(self._large, self._large_before, strict=True)
+            pairs = zip(self._large_buffers, self._large_before, strict=True)
             changed += [buffer for buffer, before in pairs if not torch.equal(bytes_of(buffer.tensor), before)]
             self._large_before = []
         return changed

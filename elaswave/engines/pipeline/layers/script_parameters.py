@@ -55,7 +55,7 @@ class ScriptParameters:
         }
         self._originals = [module for modules in script_modules.originals.values() for module in modules]
         self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []  # (the script's, the copy that computes)
-        self._handles: list[RemovableHandle] = []
+        self._state_dict_hooks: list[RemovableHandle] = []
         self._refusal_hooks: dict[nn.Module, RemovableHandle] = {}
 
     def __contains__(self, parameter: nn.Parameter) -> bool:
@@ -77,11 +77,11 @@ class ScriptParameters:
 
         `computing` has, by layer that this worker now holds, its parameters with their indices in the table.
         """
-        if not self._handles:
+        if not self._state_dict_hooks:  # the first call begins to protect the script's modules
             SAVED.update((parameter, None) for parameter in self.parameters())
             for module in self._originals:
                 protect_script_module(module)
-                self._handles += [
+                self._state_dict_hooks += [
                     module.register_state_dict_pre_hook(_refuse_if_absent),
                     module.register_state_dict_post_hook(_clone_saved_weights),
                 ]
@@ -119,11 +119,11 @@ class ScriptParameters:
 
     def release(self) -> None:
         """Remove the hooks that protect the script's modules during training."""
-        for handle in self._handles:
+        for handle in self._state_dict_hooks:
             handle.remove()
         for module in self._originals:
             release_script_module(module)
-        self._handles = []
+        self._state_dict_hooks = []
         self._separate = []
         for parameter in self.parameters():
             SAVED.pop(parameter, None)

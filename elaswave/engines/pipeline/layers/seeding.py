@@ -89,20 +89,20 @@ class SeededLayers:
 
     def call[T](self, number: int, samples: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
         """Call layer `number` with seeded generators, then restore them. Its first call records which ones it uses."""
-        is_observed = number in self._observed
-        shared = self._drawn_from[number] if is_observed else self.generators
+        is_observed = number in self._observed  # an earlier call has shown which global generators it uses
+        global_generators = self._drawn_from[number] if is_observed else self.generators
         own_keys = self._own_keys.get(number, {})
-        if not shared and not own_keys:
+        if not global_generators and not own_keys:
             return layer(*inputs)
         key = _hash(repr((self._seed, number, *samples, *self._salts.get(number, ()))))
-        with rng_resharding.restoring((*shared, *own_keys)):
-            for generator in shared:
+        with rng_resharding.restoring((*global_generators, *own_keys)):
+            for generator in global_generators:
                 rng_resharding.seed(generator, key)
             for generator, own_key in own_keys.items():
                 rng_resharding.seed(generator, key_of(key, own_key))
             if is_observed:
                 return layer(*inputs)
-            seeded = SavedStates(shared)
+            seeded = SavedStates(global_generators)
             output = layer(*inputs)
             self._drawn_from.setdefault(number, set()).update(seeded.changed())
             self._observed.add(number)
@@ -122,8 +122,8 @@ class SeededLayers:
         if versions != [tensor._version for tensor in inputs]:
             why = "start to draw random numbers late, and change their input; leave out inplace=True"
             raise ConfigError("model", f"layers {numbers[0]}-{numbers[-1]}", why)
-        self._observed.difference_update(numbers)
+        self._observed.difference_update(numbers)  # so all generators are seeded for these layers
         output = compute()
-        if saved.have_changed():
+        if saved.have_changed():  # no layer can have drawn these, as all were seeded
             raise ConfigError("loss", "random", "the loss draws random numbers; draw them in the last layer")
         return output

@@ -81,7 +81,7 @@ def backward(
     before = _active_deferred
     _active_deferred = deferred
     try:
-        if gradients is None or any(gradient is None for gradient in gradients):
+        if gradients is None or any(gradient is None for gradient in gradients):  # torch fills in the missing ones
             return list(torch.autograd.grad(outputs, wanted, gradients, allow_unused=True))
         # `torch.autograd.grad` would import sympy first, to compare shapes: for half a second, in which other stages
         # wait for this worker

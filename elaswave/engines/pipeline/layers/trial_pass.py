@@ -86,11 +86,11 @@ def depends_on(layer: TrialLayer, x: Between, slots: Sequence[Slot], contents: S
     `contents` are the snapshots that undo what these calls write.
     """
 
-    def outputs(answer: bool | None) -> list[torch.Tensor]:
+    def outputs(answer: bool | None) -> list[torch.Tensor]:  # `answer` is the truth value of each `Unknown`
         values = [slot.read() for slot in slots]
         try:
             with restoring_contents(*contents):
-                for slot in () if answer is None else slots:
+                for slot in () if answer is None else slots:  # None keeps the real values
                     slot.write(OrderedDict() if slot.key in HOOKS else Unknown(slot.key, answer))
                 # Twice, as the values may reach an output through other state.
                 return [tensor for _ in range(2) for tensor in _copies(layer.call(x.copy()))]
@@ -127,24 +127,27 @@ def _call_with_scaled_input(call: Callable[[Between], Between], x: Between) -> B
 
 
 class TrialPass:
-    """Forward passes through consecutive layers, and a backward pass of zeros if they have autograd functions."""
+    """Forward passes through consecutive layers, and a backward pass of zeros if they have autograd functions.
+
+    Snapshots from before the pass show and undo what it writes, in the layers and *outside*, in the script's objects.
+    """
 
     def __init__(
         self, layers: Sequence[TrialLayer], outside: Contents, *, may_be_cut: bool, ends_in_loss: bool, is_shared: bool
     ) -> None:
         """Prepare a pass through these layers; `outside` has the script's objects that they may write into."""
         self._layers = layers
-        self._is_shared = is_shared
-        self._outside = outside
-        self._fresh = [layer.contents() for layer in layers]
+        self._is_tensor_parallel = is_shared
+        self._script_snapshot = outside
+        self._layer_snapshots = [layer.contents() for layer in layers]
         self._written: list[dict[Path, dict[str, Any]]] = []  # by layer, the values that it has left in itself
         self._written_outside: list[list[Path]] = []
         self._may_be_cut = may_be_cut
         self._ends_in_loss = ends_in_loss
         # Autograd numbers its nodes as it makes them. These are each layer's first number, and the one after the pass.
-        self._bounds: list[int] = []
+        self._node_bounds: list[int] = []
         self._used = set[int]()  # numbers of the nodes on which the outputs depend
-        self._in_backward = layers[-1].name
+        self._layer_in_backward = layers[-1].name
         self._outputs: Outputs = []
 
     def run(self, enter: Callable[[], tuple[Between, Sequence[torch.Tensor]]]) -> list[str]:
@@ -153,33 +156,37 @@ class TrialPass:
         Raises ConfigError for lost losses, and for state that an output depends on. `enter` returns the input, and the
         leaves of its graph.
         """
-        with restoring_contents(*self._fresh, self._outside):
+        with restoring_contents(*self._layer_snapshots, self._script_snapshot):
             x, leaves = enter()
             self._check_graph(self._forward(x.copy()), leaves)
-            for layer, fresh in zip(self._layers, self._fresh, strict=True):
+            for layer, snapshot in zip(self._layers, self._layer_snapshots, strict=True):
+                # A layer may keep tensors in itself if no cut can part it from the loss, or if it copies a module of
+                # the script (`is_followed`), whose state is tried later. Undoing hides them from the check below.
                 if layer.is_followed or not self._may_be_cut:
-                    fresh.restore()
+                    snapshot.restore()
             self._check_kept_tensors()
         is_written = [bool(own or other) for own, other in zip(self._written, self._written_outside, strict=True)]
         caches = self._find_caches(enter()[0]) if any(is_written) else {}
-        with restoring_contents(*self._fresh, self._outside):
+        with restoring_contents(*self._layer_snapshots, self._script_snapshot):
             self._check_repetition(is_written, caches, lambda: enter()[0])
         return [layer.name for layer, written in zip(self._layers, is_written, strict=True) if written]
 
     def _find_caches(self, x: Between) -> dict[int, list[Path]]:
         """Return, by layer, the attributes that it both writes and reads; refuse values that bypass layers' outputs."""
         caches = {}
-        notes: dict[Path, Slot] = {}  # that earlier layers have left outside
-        outside = self._outside
-        for position, (given, contents) in enumerate(with_inputs(self._layers, x, outside)):
+        notes: dict[Path, Slot] = {}  # what earlier layers have written outside without reading it
+        outside = self._script_snapshot
+        for position, (layer_input, contents) in enumerate(with_inputs(self._layers, x, outside)):
             layer = self._layers[position]
 
             def reads(slot: Slot | None) -> bool:
-                return depends_on(layer, given, [slot] if slot else [], [contents, outside])  # noqa: B023
+                return depends_on(layer, layer_input, [slot] if slot else [], [contents, outside])  # noqa: B023
 
+            # Refuse a layer that reads what an earlier one has left outside, as a cut may come between them.
             for path in (path for path, slot in notes.items() if self._may_be_cut and reads(slot)):
                 _refuse(self._name_at(position), passed_aside(path))
             caches[position] = [path for path in self._written[position] if reads(contents.slot(path))]
+            # It must not write into an object that layers share; a followed layer may, unless it also reads that value.
             left = [readable(path[1:]) for path in self._written[position]]
             left = [readable(path[1:]) for path in caches[position]] if layer.is_followed else left
             if shared := [path for path in layer.shared if any(f"{part}.".startswith(f"{path}.") for part in left)]:
@@ -198,16 +205,16 @@ class TrialPass:
     ) -> None:
         """Refuse a layer that gives other outputs, or leaves other values in its `caches`, when it is called again.
 
-        A layer that writes anything gets other values first, as it might on another worker.
+        A layer that writes anything is first called with a scaled input, as another worker may have given it others.
         """
         if any(is_written):
-            other = (layer._replace(call=partial(_call_with_scaled_input, layer.call)) for layer in self._layers)
-            detour = zip(self._layers, other, is_written, strict=True)
-            outputs_of([changed if written else layer for layer, changed, written in detour], new_input())
+            variants = (layer._replace(call=partial(_call_with_scaled_input, layer.call)) for layer in self._layers)
+            choices = zip(self._layers, variants, is_written, strict=True)
+            outputs_of([scaled if written else layer for layer, scaled, written in choices], new_input())
         outputs = outputs_of(self._layers, new_input())
         for position, paths in caches.items():
             for path in paths:
-                if not are_same(self._written[position][path], _values_at(self._fresh[position], path)):
+                if not are_same(self._written[position][path], _values_at(self._layer_snapshots[position], path)):
                     kind = "buffer" if path[-2] == "_buffers" else "attribute"
                     why = f"changes its {kind} {readable(path[1:])} in forward; {OWN_LOOP}"
                     _refuse(self._layers[position].name, why)
@@ -221,20 +228,21 @@ class TrialPass:
 
     def _forward(self, x: Between) -> list[torch.Tensor]:
         """Run the layers, recording their autograd nodes, outputs and writes; return the outputs with a gradient."""
-        for layer, fresh in zip(self._layers, self._fresh, strict=True):
-            self._bounds.append(torch.autograd._get_sequence_nr())
-            before = {path: _values_at(fresh, path) for path in fresh.changes()}, self._outside.changes()
+        for layer, snapshot in zip(self._layers, self._layer_snapshots, strict=True):
+            self._node_bounds.append(torch.autograd._get_sequence_nr())
+            # A layer's writes are what changes during its call; `before` has the earlier ones, (in the layer, outside).
+            before = {path: _values_at(snapshot, path) for path in snapshot.changes()}, self._script_snapshot.changes()
             x = layer.call(x)
             self._outputs.append(_copies(x))
-            now = {path: _values_at(fresh, path) for path in fresh.changes()}
+            now = {path: _values_at(snapshot, path) for path in snapshot.changes()}
             self._written.append({p: now[p] for p in now if p not in before[0] or not are_same(now[p], before[0][p])})
-            self._written_outside.append([path for path in self._outside.changes() if path not in before[1]])
-        self._bounds.append(torch.autograd._get_sequence_nr())
+            self._written_outside.append([path for path in self._script_snapshot.changes() if path not in before[1]])
+        self._node_bounds.append(torch.autograd._get_sequence_nr())
         return [tensor for tensor in x.tensors if tensor.requires_grad]
 
     def _layer_of_node(self, node: Node) -> int:
         """Return the index of the layer that made an autograd node; -1 before the pass, `len(layers)` after it."""
-        return bisect_right(self._bounds, node._sequence_nr()) - 1
+        return bisect_right(self._node_bounds, node._sequence_nr()) - 1
 
     def _check_graph(self, outputs: Sequence[torch.Tensor], leaves: Sequence[torch.Tensor]) -> None:
         """Walk the graph back from the outputs, and check each edge and each autograd function."""
@@ -250,14 +258,14 @@ class TrialPass:
                     seen.add(source)
                     pending.append(source)
         self._used = {node._sequence_nr() for node in seen}
-        functions = [
+        custom_functions = [
             node
             for node in seen
             if isinstance(node, BackwardCFunction) and node._forward_cls not in PLAIN_FUNCTIONS  # type: ignore[missing-attribute]
-            if self._layer_of_node(node) >= 0
+            if self._layer_of_node(node) >= 0  # made in this pass
         ]
-        if functions:
-            self._check_functions(functions, outputs, leaves)
+        if custom_functions:
+            self._check_functions(custom_functions, outputs, leaves)
 
     def _check_edge(self, node: Node, source: Node) -> None:
         """Refuse an edge that enters a layer from an earlier one, but not through the boundary before that layer."""
@@ -275,7 +283,7 @@ class TrialPass:
         for node in functions:
             name = self._layers[self._layer_of_node(node)].name
             node.register_prehook(partial(self._note_layer, name))
-            if self._is_shared:
+            if self._is_tensor_parallel:  # each rank would add such a gradient
                 node.register_hook(partial(_check_keeps_zeros, name, node.name()))
         parameters = [weight for layer in self._layers for weight in layer.module.parameters() if weight.requires_grad]
         zeros = [*map(torch.zeros_like, outputs)]
@@ -287,15 +295,15 @@ class TrialPass:
             except RuntimeError as error:  # as from a reentrant checkpoint, for which torch names the remedy
                 if is_lack_of_memory(error):
                     raise
-                _refuse(self._in_backward, f"its backward pass fails: {error}")
+                _refuse(self._layer_in_backward, f"its backward pass fails: {error}")
 
     def _note_layer(self, name: str, gradients: Gradients) -> None:
         """Remember the layer that the backward pass has reached, for errors."""
-        self._in_backward = name
+        self._layer_in_backward = name
 
     def _refuse_accumulation(self, parameter: torch.Tensor) -> None:
         why = "calls backward() within the backward pass, whose gradients the job doesn't see"
-        _refuse(self._in_backward, f"{why}; use torch.utils.checkpoint with use_reentrant=False")
+        _refuse(self._layer_in_backward, f"{why}; use torch.utils.checkpoint with use_reentrant=False")
 
     def _check_kept_tensors(self) -> None:
         """Refuse tensors with a graph that have outlived the pass, as the loss may look for them beyond a cut."""
@@ -306,6 +314,7 @@ class TrialPass:
         if unused := [position for position, is_used in kept if not is_used]:
             why = "keeps a tensor with a gradient, such as an auxiliary loss, in a list, a hook or an attribute"
             _refuse(self._layers[unused[0]].name, f"{why}, where a pipeline loses it; {REMEDY}. For a log, detach() it")
+        # Only the model's last layer may keep activations, as no cut lies between it and the loss.
         if kept and not (self._ends_in_loss and kept[0][0] == len(self._layers) - 1):
             text = "keeps an activation with its gradient in a list, a hook or an attribute, which no other stage sees"
             advice = "If a later layer or the loss needs it, return it beside the output; otherwise detach() it"

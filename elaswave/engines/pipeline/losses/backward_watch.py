@@ -56,7 +56,7 @@ def _begin_to_count() -> None:
         make_handle(self, *arguments, **options)
         frame = sys._getframe(1)
         caller = (frame.f_back or frame).f_globals.get("__name__")
-        if frame.f_code is on_tensor and frame.f_locals["self"].is_leaf:
+        if frame.f_code is on_tensor and frame.f_locals["self"].is_leaf:  # `register_hook` on a weight
             _counts.weight_hooks += 1  # whoever calls, as our own parameters pass the script's call on
         elif (frame.f_code is on_tensor or frame.f_code is on_node) and not is_of_product(caller):
             _counts.graph_hooks += 1
@@ -78,15 +78,15 @@ class BackwardWatch:
         _begin_to_count()
         self._layers = layers
         self._has_weight_hooks = False
-        self._searched_at = -1  # the count of hooks on weights at the last search for them
+        self._hook_count_at_search = -1  # `_counts.weight_hooks` when the weights were last searched
 
     def begin_step(self, loss_parameters: Sequence[torch.Tensor]) -> None:
         """Search for hooks on weights if there may be any; raise ConfigError for one that can't work."""
-        if self._searched_at != _counts.weight_hooks:
+        if self._hook_count_at_search != _counts.weight_hooks:
             self._layers.check_gradient_hooks()
-        elif not self._has_weight_hooks:
+        elif not self._has_weight_hooks:  # known hooks are searched again, as the script may have removed them
             return
-        self._searched_at = _counts.weight_hooks
+        self._hook_count_at_search = _counts.weight_hooks
         self._has_weight_hooks = self._layers.has_gradient_hooks() or any(x._backward_hooks for x in loss_parameters)
 
     @contextmanager

@@ -36,7 +36,7 @@ def exact_sums(group: Group, parts: Sequence[Sequence[torch.Tensor]], sizes: Seq
     tops = [max(column) for column in zip(*gather_rows(group, [*map(_top_of, parts)]), strict=True)]
     sizes = [size * (top != NO_GRADIENT) for size, top in zip(sizes, tops, strict=True)]
     scales = [2.0 ** (SUM_BITS - addends.bit_length() - top) if ABSENT < top < UNLIMITED else 1.0 for top in tops]
-    total = torch.zeros(sum(sizes), dtype=torch.int64)
+    total = torch.zeros(sum(sizes), dtype=torch.int64)  # the scales leave room for `addends` terms in 64 bits
     for own_parts, scale, own_sum in zip(parts, scales, total.split(sizes), strict=True):
         for part in own_parts:
             own_sum += (part.flatten().double() * scale).round().long()
@@ -53,8 +53,8 @@ class LossGradients:
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
         self._step = 0
-        self._before: Gradients = []  # that step, for another attempt at it
-        self._after: Gradients = []  # for a repetition of the script's code
+        self._before: Gradients = []  # the `.grad`s before that step, for another attempt at it
+        self._after: Gradients = []  # those after it, for a repetition of the script's code
 
     def _present(self) -> Gradients:
         return [parameter.grad for parameter in self._parameters]

@@ -90,7 +90,7 @@ def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tu
     """Return a function that sums a loss and counts its targets, and whether the loss is one of torch's."""
     name, settings = _torch_loss_of(loss)
     if name not in TORCH_LOSSES:
-        if name and settings.get("reduction", "mean") != "sum":
+        if name and settings.get("reduction", "mean") != "sum":  # another loss of torch, such as CTC
             why = "its mean is not one over targets; give a function that returns (sum, count)"
             raise ConfigError("loss", name, why)
         return partial(_sum_and_count_custom, loss, device), False
@@ -119,7 +119,7 @@ def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
     """Return the name of torch's function behind a loss, and its arguments; the name is empty for other losses."""
     if isinstance(loss, nn.Module):
         kind = next((kind for kind in type(loss).__mro__ if kind in MODULES), None)
-        if kind is not None and type(loss).forward is kind.forward:
+        if kind is not None and type(loss).forward is kind.forward:  # a subclass with its own forward is custom
             chosen = ("reduction", "weight", "ignore_index")
             return MODULES[kind], {name: getattr(loss, name) for name in chosen if hasattr(loss, name)}
         is_of_torch = type(loss).forward.__module__ == nn.MSELoss.__module__  # another loss of torch.nn
@@ -128,7 +128,7 @@ def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
     name = getattr(function, "__name__", "")
     if getattr(functional, name, None) is not function:
         return "", {}
-    if all(settings.get(key) is None for key in LEGACY):
+    if all(settings.get(key) is None for key in LEGACY):  # no deprecated argument overrides `reduction`
         return name, settings
     sums = settings.get("size_average") is False and settings.get("reduce") is not False
     return name, {**settings, "reduction": "sum" if sums else "legacy"}
@@ -238,7 +238,7 @@ def _bad_samples(is_bad: Any, values: Any, ids: Sequence[int]) -> tuple[str, str
         bad_values = is_bad(part)
         if part.dim() > 0 and len(part) == len(ids) and part.numel():
             bad |= {ids[row] for row in bad_values.reshape(len(ids), -1).any(1).nonzero()[:, 0]}
-        elif bad_values.any():
+        elif bad_values.any():  # the tensor has no row for each sample, so all are suspect
             bad |= set(ids)
     return (_describe_samples(sorted(bad)), "nan" if is_bad is torch.isnan else "infinite") if bad else None
 
@@ -330,18 +330,18 @@ class Loss:
         Given a `step_weight`, the divisor is `step_weight / factor`, so no count needs correcting afterwards. With
         `has_single_samples`, the divisor is the sample's own count times `samples_per_step`.
         """
-        share = self.targets_per_step / self.micro_batches_per_step
+        nominal_targets = self.targets_per_step / self.micro_batches_per_step  # of one micro-batch
         if isinstance(self._loss_sum, MicroBatchMean):  # each micro-batch has the same weight, whatever its targets
             with self._calling():
-                total = _widened(self._loss_sum.mean(output, copy_to_device(targets, self._device))) * share
-            self.count = TargetCount(count_elements(targets, IGNORED), share)
+                total = _widened(self._loss_sum.mean(output, copy_to_device(targets, self._device))) * nominal_targets
+            self.count = TargetCount(count_elements(targets, IGNORED), nominal_targets)
         else:
             total, self.count = self.sum_and_count(output, targets)
         if self.auxiliary:
             sums = [loss(output, targets) for loss in self.auxiliary.values()]
             total = sum(sums, total)
             self.count = self.count._replace(auxiliary_sums=begin_to_fetch(torch.stack(sums).detach().double()))
-        self._output = output
+        self._output = output  # kept to explain a loss that isn't finite
         self._divisor = self.targets_per_step
         if self.has_single_samples and self.count.weight > 0:
             self._divisor = (1 if self.is_sum else self.count.weight) * self.samples_per_step
@@ -349,8 +349,8 @@ class Loss:
             step_weight /= self.factor
             self.count = self.count._replace(weight=self.count.weight * self.targets_per_step / step_weight)
             total = total * (self.targets_per_step / step_weight)
-        if self.is_sum:
-            self.count = self.count._replace(weight=share)
+        if self.is_sum:  # all micro-batches together count as one target
+            self.count = self.count._replace(weight=nominal_targets)
         return total / self._divisor
 
     def to_nominal[Number: (float, torch.Tensor)](self, part: Number) -> Number:

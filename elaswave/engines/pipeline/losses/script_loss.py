@@ -37,6 +37,7 @@ class ScriptLoss(Loss):
         super().__init__(layers.loss_sum, is_sum=is_summed(layers.given_loss), dtype=dtype)
         self._watch = BackwardWatch(layers)
         self._tensors = LossTensors(layers, computing)
+        # The losses of torch and ElasWave need no trials of whether they give a sum or a mean.
         self._is_known = self._is_of_torch or is_of_product(getattr(layers.whole.loss_sum, "__module__", None))
         self._trials = LossTrials(name_of(self._loss_sum), self._call_for_trial)
         self._was_summed = is_summed(self._loss_sum)

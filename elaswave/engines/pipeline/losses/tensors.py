@@ -56,7 +56,7 @@ class _Replacing(TorchFunctionMode):
         given = args, kwargs or {}
         given = tree_map_only(torch.Tensor, lambda x: self._replace(x, False), given)
         is_mixed = len({x.device for x in tree_leaves(given) if isinstance(x, torch.Tensor)}) > 1
-        if is_mixed and func is not torch.Tensor.copy_:
+        if is_mixed and func is not torch.Tensor.copy_:  # `copy_` takes any devices, and must keep its target
             given = tree_map_only(torch.Tensor, lambda x: self._replace(x, True), given)
         return func(*given[0], **given[1])
 
@@ -69,7 +69,7 @@ class LossTensors:
         self._layers = layers
         self._computing = computing
         self._on_device: dict[int, torch.Tensor] = {}  # copies of constants in this step, by their ids
-        self._checks_graph = False
+        self._is_graph_check_due = False
         self._may_be_cut = True
 
     @cached_property
@@ -124,7 +124,7 @@ class LossTensors:
     def begin_step(self, *, may_be_cut: bool) -> None:
         self._may_be_cut = may_be_cut
         self._on_device = {}  # the script may have written into its tensors, also through `.data`
-        self._checks_graph = True
+        self._is_graph_check_due = True
 
     @contextmanager
     def in_place(
@@ -137,15 +137,15 @@ class LossTensors:
         layer = self._layers.loss_layer
         weights = {}
         if layer is not None:
-            computing = self._computing[self._layers.num_layers - 1]
+            computing = self._computing[self._layers.num_layers - 1]  # the loss layer is the last one
             weights = {id(x): weight for x, (weight, _) in zip(layer.parameters(), computing, strict=True)}
 
-        def replace(x: torch.Tensor, is_mixed: bool) -> torch.Tensor:
-            if not (is_mixed and x.is_cpu):
+        def replace(x: torch.Tensor, has_mixed_devices: bool) -> torch.Tensor:
+            if not (has_mixed_devices and x.is_cpu):
                 return weights.get(id(x), x)
-            if x.requires_grad and torch.is_grad_enabled():
+            if x.requires_grad and torch.is_grad_enabled():  # the gradient must flow back through the copy
                 return x.to(device, non_blocking=True)
-            if id(x) not in self._constants:
+            if id(x) not in self._reached_ids:  # a temporary, whose id may be reused, so its copy isn't kept
                 return copy_to_device(x.detach(), device)
             if id(x) not in self._on_device:
                 self._on_device[id(x)] = copy_to_device(x.detach(), device)
@@ -156,7 +156,7 @@ class LossTensors:
             yield
 
     @cached_property
-    def _constants(self) -> set[int]:
+    def _reached_ids(self) -> set[int]:
         return set(map(id, self.reached))
 
     def check_graph(self, loss: torch.Tensor, first_node: int) -> None:
@@ -164,8 +164,8 @@ class LossTensors:
 
         `first_node` is the number that autograd has given to the loss's first operation.
         """
-        pending: list[Any] = [loss.grad_fn] if self._checks_graph and loss.grad_fn else []
-        self._checks_graph = False
+        pending: list[Any] = [loss.grad_fn] if self._is_graph_check_due and loss.grad_fn else []
+        self._is_graph_check_due = False
         nodes = set(pending)
         while pending:
             sources = {source for source, _ in pending.pop().next_functions if source is not None} - nodes
@@ -174,6 +174,7 @@ class LossTensors:
         used = [leaf for node in nodes if isinstance(leaf := getattr(node, "variable", None), nn.Parameter)]
         if not used:
             return
+        # With cuts, only the last layer is sure to lie on the worker that computes the loss.
         numbers = [self._layers.num_layers - 1] if self._may_be_cut else self._computing
         known = {id(weight) for number in numbers for weight, _ in self._computing[number]} | set(map(id, self.own))
         if unknown := [parameter for parameter in used if id(parameter) not in known]:

@@ -88,7 +88,7 @@ def _kind_of(batch: Batch, every: bool, probe: Probe) -> Kind | None:
     def loss_of(drawn: Batch, copies: int) -> float:
         return probe.loss(_joined([drawn] * copies, every=every))
 
-    first, second = probe.drawn(batch), probe.drawn(batch)
+    first, second = probe.drawn(batch), probe.drawn(batch)  # the batch with two different random outputs
     once, twice = loss_of(first, 1), loss_of(first, 2)
     growth = twice - once
     if not twice:
@@ -96,10 +96,10 @@ def _kind_of(batch: Batch, every: bool, probe: Probe) -> Kind | None:
     if math.isclose(twice, 2 * once, rel_tol=probe.tolerance):
         return Kind.SUM
     if math.isclose(twice, once, rel_tol=probe.tolerance) or abs(loss_of(first, 4) - twice) < SLOW_GROWTH * abs(growth):
-        return Kind.MEAN
-    rest = once - growth  # a constant, such as a penalty on weights, or a mean
-    is_constant = abs(2 * loss_of(second, 1) - loss_of(second, 2) - rest) <= probe.tolerance * abs(twice)
-    return Kind.SUM if is_constant or abs(rest) < MOSTLY * abs(growth) else Kind.MIXED
+        return Kind.MEAN  # also if it grows like a logarithm, as a contrastive loss does
+    fixed_part = once - growth  # a constant, such as a penalty on weights, or a mean
+    is_constant = abs(2 * loss_of(second, 1) - loss_of(second, 2) - fixed_part) <= probe.tolerance * abs(twice)
+    return Kind.SUM if is_constant or abs(fixed_part) < MOSTLY * abs(growth) else Kind.MIXED
 
 
 def _spliced(batch: Batch, first: Batch, second: Batch, dim: int) -> Any:
@@ -183,29 +183,31 @@ class LossTrials:
         `is_whole` tells that it is the whole step, `is_size_chosen` that the user has set `micro_batch_size` knowingly.
         """
         if self.kind is None:
-            few = _rows((batch[0], tree_map_only(torch.Tensor, _without_ignored, batch[1])), slice(2))
-            self.kind = self._first_answer(*(partial(_kind_of, *case) for case in product((few, batch), (False, True))))
+            two_rows = _rows((batch[0], tree_map_only(torch.Tensor, _without_ignored, batch[1])), slice(2))
+            self.kind = self._first_answer(
+                *(partial(_kind_of, *case) for case in product((two_rows, batch), (False, True)))
+            )
         is_mean = self.kind is Kind.MEAN
         may_compare = num_samples > 1 and _num_rows(batch) == num_samples
-        if is_whole or not may_compare or (is_size_chosen and not is_mean):
+        if is_whole or not may_compare or (is_size_chosen and not is_mean):  # whether it compares doesn't matter
             self._compares = False
         elif self._compares is None:
             twice = _joined([_rows(batch, slice(2))] * 2)  # so that each sample has another one of its class
             self._compares = self._first_answer(partial(_compares_samples, twice), partial(_compares_samples, batch))
         if self._compares and not is_size_chosen:
             raise ConfigError("loss", self._name, COMPARES)
-        if is_mean and not (is_whole or self._compares):
+        if is_mean and not (is_whole or self._compares):  # the step will weigh these means by their targets
             self._check_count(batch)
 
     def _check_count(self, batch: Batch) -> None:
         """Refuse a mean that isn't over all targets but the ignored ones, as its micro-batches have unknown weights."""
         num_rows = _num_rows(batch)
         elements = max(1, count_elements(batch[0]))
-        size = max(1, min(num_rows // 2, ELEMENTS_MAX * num_rows // elements))
+        size = max(1, min(num_rows // 2, ELEMENTS_MAX * num_rows // elements))  # half the rows, fewer if they are large
         first = _rows(batch, slice(size))
         cases = [[first, _rows(batch, slice(num_rows - size, None))]]
         cases += [] if self._earlier_targets is None else [[first, (first[0], self._earlier_targets)]]
-        self._earlier_targets = first[1]
+        self._earlier_targets = first[1]  # the next check pairs these with another micro-batch's
         if any(self._first_answer(partial(_has_other_count, parts)) for parts in cases):
             why = "is a mean, but not over all targets except -100, as with class weights or a mask"
             raise ConfigError("loss", self._name, f"{why}; {RETURN_SUM}")

@@ -74,11 +74,11 @@ class Adapters:
         }
         config = replace(
             self._config,
-            target_modules=inside(self._tuner.targeted_module_names) or DUMMY_TARGET_MODULES,
+            target_modules=inside(self._tuner.targeted_module_names) or DUMMY_TARGET_MODULES,  # PEFT needs some target
             target_parameters=inside(self._tuner.targeted_parameter_names) or None,
             modules_to_save=[name for name, module in modules.items() if isinstance(module, ModulesToSaveWrapper)],
             trainable_token_indices=tokens or None,
-            exclude_modules=None,
+            exclude_modules=None,  # this and the next two have had their effect in the choice of targets
             layers_to_transform=None,
             layers_pattern=None,
             ensure_weight_tying=False,

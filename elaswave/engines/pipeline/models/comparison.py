@@ -123,7 +123,7 @@ def narrow_copy(model: Any, times: int = 1) -> tuple[Any, Probe] | None:
     heads = text.to_dict().get(text.attribute_map.get("num_attention_heads", "num_attention_heads"))
     width = model.get_output_embeddings().weight.shape[1]
     common = math.gcd(width, heads if isinstance(heads, int) else max(1, width // HEAD_SIZE))
-    for factor in (number for number in range(common, 0, -1) if common % number == 0):
+    for factor in (number for number in range(common, 0, -1) if common % number == 0):  # the narrowest first
         with contextlib.suppress(Exception):  # configs raise errors of their own when sizes don't fit together
             config = type(model.config).from_dict(_narrowed("", model.config.to_dict(), factor, times))
             with torch.device("meta"):

@@ -3,6 +3,9 @@
 Each layer runs in a *shell*, a copy of the model in which all other layers are placeholders that return their input. So
 what the model does around its blocks (masks, rotary positions, scaled logits, the routers' loss) remains its own code.
 
+The *trunk* is the module that holds the list of blocks. Its name is that of the first layer, which has the embeddings,
+and also all blocks if these can't be separated.
+
 A block's *place* is its index in the shell's list of blocks, which ends there: the first index at which the model
 passes the same arguments as at the block's true index. That is mostly 0 or 1, so a layer costs the same at any depth.
 """
@@ -215,10 +218,10 @@ def shell_of(
         memo: that of `deepcopy`, with objects that the copy shares.
     """
     replacements = dict(substitutes or {})
-    if not parts.blocks:
+    if not parts.blocks:  # the model is cut in two: trunk and head
         if name != parts.trunk:
             replacements[parts.trunk] = HiddenStates()
-    elif name != parts.trunk:
+    elif name != parts.trunk:  # only the first layer computes the embeddings
         replacements[parts.token] = PassThrough()
         replacements |= {other: ZeroEmbedding() for other in parts.before_blocks}
     listed = parts.listed_blocks(name)
@@ -234,7 +237,7 @@ def shell_of(
     memo |= {id(value): None for value in attributes if isinstance(value, RemovableHandle)}
     memo |= {id(options): options for options in _options_by_block(model, parts)}
     blocks: dict[str, nn.Module] = {}
-    if listed:
+    if listed:  # `deepcopy` takes `blocks` as the list's submodules, which then are only the listed ones
         memo[id(model.get_submodule(listed[0].rpartition(".")[0])._modules)] = blocks
     with torch._C.DisableTorchFunction():  # `SkipInit` would count the copying as a read of parameters
         memo |= {id(weight): nn.Parameter(torch.empty_like(weight), weight.requires_grad) for weight in unfilled}
@@ -308,7 +311,7 @@ class ModuleLayer(ShellLayer):
     def __init__(self, shell: Any, name: str, parts: PartNames) -> None:
         """Make the layer `name` from its `shell`, the copy of the model in which only this layer computes."""
         super().__init__(shell, name)
-        self._is_trunk = name == parts.trunk
+        self._is_first = name == parts.trunk
         self._is_head = name == parts.head
         self._has_router_loss = getattr(shell.config.get_text_config(), ROUTER_LOSS, False)
         if self._has_router_loss:
@@ -320,7 +323,7 @@ class ModuleLayer(ShellLayer):
         self._non_persistent_buffers_set = owner._non_persistent_buffers_set
         self._modules = owner._modules
         vars(self)["own_block"] = owner if name in (parts.blocks or (parts.trunk,)) else None  # no submodule either
-        self._has_all_blocks = self._is_trunk and not parts.blocks
+        self._has_all_blocks = self._is_first and not parts.blocks
         MODELS_INTERNALS.check()
         _keep_vectors_in_float32(self, name, shell._keep_in_fp32_modules_strict)
         inside = set(self.modules())
@@ -343,24 +346,26 @@ class ModuleLayer(ShellLayer):
         The first layer takes tokens (batch, sequence), or a dict with `input_ids`, and mask or positions. The last one
         gives logits; with the routers' loss, a pair of the logits and that loss, (1,).
         """
-        if self._is_trunk:
+        if self._is_first:
             passed_on = dict(_as_mapping(x))
             received = Activations(passed_on.pop("input_ids"), **passed_on)
         else:
             received = Activations(*x) if isinstance(x, tuple) else Activations(x)
+        # `is_plain` is the host's answer to whether the batch is neither padded nor packed, and spares transformers a
+        # wait for the GPU. None means that there is no answer, so transformers looks itself.
         if self._is_head and not self._has_router_loss and received.is_plain is not None:
-            received = Activations(received.hidden, is_plain=True)  # it needs no mask
+            received = Activations(received.hidden, is_plain=True)  # only the routers' loss would need a mask here
         with contextlib.nullcontext() if received.is_plain is None else plain_batches.known_as(received.is_plain):
-            return self._through_head(received) if self._is_head else self._through_trunk(received)
+            return self._through_head(received) if self._is_head else self._through_base_model(received)
 
-    def _through_trunk(self, received: Activations) -> Any:
+    def _through_base_model(self, received: Activations) -> Any:
         """Run the model below its head, where only this layer computes, and return the next layer's input.
 
         The mask, positions and routers' logits in `received` are passed on with the new hidden states.
         """
         earlier_mask = COUNTED_TOKENS.set(received.without_padding())
         try:
-            output = self._shell[0].base_model(**received.keywords(are_tokens=self._is_trunk), use_cache=False)
+            output = self._shell[0].base_model(**received.keywords(are_tokens=self._is_first), use_cache=False)
         finally:
             COUNTED_TOKENS.reset(earlier_mask)
         result = received._replace(hidden=output.last_hidden_state)
@@ -424,11 +429,11 @@ def _with_short_block_lists(model: Any, parts: PartNames) -> PartNames:
     """Return `parts` with `places`, so that shells list few blocks; unchanged if the model fails with such a list."""
     if parts.blocks:
         with contextlib.suppress(*MODEL_ERRORS):
-            firsts: dict[object, int] = {}
+            first_place_of: dict[object, int] = {}
             call_keys = enumerate(_block_call_keys(model, parts))
-            places = [firsts.setdefault(key, place) for place, key in call_keys]
+            places = [first_place_of.setdefault(key, place) for place, key in call_keys]
             shortened = replace(parts, places=dict(zip(parts.blocks, places, strict=True)))
-            for name in (parts.blocks[-1], ""):
+            for name in (parts.blocks[-1], ""):  # try the shell of the last block, and one of no layer
                 trunk = shell_of(model, shortened, name, {parts.blocks[-1]: PassThrough()}).base_model
                 with torch.random.fork_rng(devices=[]):
                     trunk(inputs_embeds=_test_activations(model), use_cache=False)
@@ -475,7 +480,7 @@ def _part_names_of(model: Any) -> PartNames:
     token = model.get_input_embeddings()
     head = model.get_output_embeddings()
     names = {id(module): name for name, module in model.named_modules()}
-    lists = [
+    block_lists = [
         (trunk, key)
         for trunk, module in model.named_modules()
         for key, child in module.named_children()
@@ -483,9 +488,9 @@ def _part_names_of(model: Any) -> PartNames:
         and len(child) == model.config.num_hidden_layers
         and token in module.modules()
     ]
-    if len(lists) != 1 or head is None:
+    if len(block_lists) != 1 or head is None:
         raise InseparableBlocks
-    trunk, key = lists[0]
+    trunk, key = block_lists[0]
     if _has_other_weights(model, trunk, names[id(head)]):
         raise InseparableBlocks
     children = list(model.get_submodule(trunk).named_children())

@@ -59,7 +59,7 @@ class LoadedLM(CutLM):
         except MODEL_ERRORS as error:
             why = f"is no causal language model that takes input_ids, attention_mask and labels: {error}"
             raise model_error(model, why) from error
-        self._kept = {*biases_of(model), *(weight for weight in model.parameters() if weight.requires_grad)}
+        self._not_buffers = {*biases_of(model), *(weight for weight in model.parameters() if weight.requires_grad)}
         self.parts, has_its_loss = probe.first_right_cut(cuts, self._cut, "model")
         self._layers = [*map(self._script_layer, self.parts.layers)]
         model.train(modes[self.whole_model])
@@ -115,5 +115,5 @@ class LoadedLM(CutLM):
         memo = shared_parts(self.whole_model, skipped=[*map(part_named, (*paths, *parts.blocks))])
         layer = ModuleLayer(shell_of(self.whole_model, parts, name, copies, memo=memo), name, parts)
         note_origins(memo)
-        frozen_to_buffers(layer, excepted=self._kept)
+        frozen_to_buffers(layer, excepted=self._not_buffers)
         return layer

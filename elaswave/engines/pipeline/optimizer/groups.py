@@ -26,7 +26,7 @@ def configured_groups(config: Optimizer, table: ParameterTable, make: MakeOptimi
     own_options: dict[str, Mapping[str, Any]] = {}
     for number, group in enumerate(config.groups):
         options = group.model_dump(exclude={"names"}, exclude_none=True)
-        taken = set(own_options)
+        taken = set(own_options)  # a parameter belongs to the first group that matches it
         for pattern in group.names:
             matches = {name for name in names if fnmatchcase(name, pattern)}
             if matches <= taken:

@@ -34,7 +34,7 @@ def optimizer_maker(config: Optimizer) -> MakeOptimizer:
     of_adamw = {"betas": (config.beta1, config.beta2), "eps": config.eps, "weight_decay": config.weight_decay}
     if config.name == "adamw":
         _check_options(torch.optim.AdamW, config.options, of_adamw.keys())
-        adamw = torch.optim.AdamW if config.options else AdamW
+        adamw = torch.optim.AdamW if config.options else AdamW  # further options need torch's class
         return ConfiguredOptimizer(adamw, lr=config.lr, **of_adamw, **config.options)
     if config.name == "muon":
         _check_options(Muon, config.options, of_adamw.keys())
@@ -60,7 +60,7 @@ def _arguments_for(kind: Callable[..., object], config: Optimizer) -> dict[str, 
     parameters = signature_of(kind).parameters
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     given = {name: getattr(config, name) for name in _given_arguments(config)}
-    if given.keys() & {"beta1", "beta2"}:
+    if given.keys() & {"beta1", "beta2"}:  # the beta that isn't given keeps the class's default
         own = getattr(parameters.get("betas"), "default", None)
         beta1, beta2, *further = own if isinstance(own, tuple) else (config.beta1, config.beta2)
         given["betas"] = (given.pop("beta1", beta1), given.pop("beta2", beta2), *further)

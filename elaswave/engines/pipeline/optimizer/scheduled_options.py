@@ -70,17 +70,18 @@ class ScheduledOptions:
 
     def at(self, step: int) -> Options:
         """Return the options of all groups in a step, running the scheduler from the nearest earlier state."""
-        is_forgotten = step <= self._step - len(self._recent)
+        is_forgotten = step <= self._step - len(self._recent_options)
+        # Start from a saved state if the step lies before the remembered ones, or if that state is a shortcut.
         if is_forgotten or (step > self._step + STEPS_KEPT and self._last_saved_step(step) > self._step):
             self._go_to(self._last_saved_step(step))
         if hasattr(self._scheduler, "jump") and step > self._step + 1:  # then it needn't go through all steps before
             self._scheduler.jump(step - 1)
-            self._step = step - 1
-            self._recent.clear()
+            self._step = step - 1  # the step that the scheduler is in
+            self._recent_options.clear()
         while self._step < step:
             self._advance()
-            self._recent.append(options_of(self._optimizer, self._excluded_options))
-        return self._recent[step - self._step - 1]
+            self._recent_options.append(options_of(self._optimizer, self._excluded_options))
+        return self._recent_options[step - self._step - 1]  # the last entry is that of `_step`
 
     def scheduler_at(self, step: int) -> Any:
         """Return the scheduler as it is in a step, until the next call."""
@@ -133,8 +134,8 @@ class ScheduledOptions:
         self._restart()
         if step and set_state(self._optimizer, self._scheduler, self._twin, self._states[step]):
             self._step = step
-            self._recent[0] = options_of(self._optimizer, self._excluded_options)
-        elif step:
+            self._recent_options[0] = options_of(self._optimizer, self._excluded_options)
+        elif step:  # a state that can't be loaded makes the others doubtful, too
             self._states.clear()
             self._restart()
 
@@ -152,7 +153,7 @@ class ScheduledOptions:
         if isinstance(self._scheduler, ReduceLROnPlateau):
             raise self._refuse("waits for a metric; make it for an optimizer of the script, and step it there")
         self._step = 1
-        self._recent = deque([options_of(self._optimizer, self._excluded_options)], maxlen=STEPS_KEPT)
+        self._recent_options = deque([options_of(self._optimizer, self._excluded_options)], maxlen=STEPS_KEPT)
 
     def _advance(self) -> None:
         """Step the learning rate scheduler once; its TypeError or ValueError is reported as an error in the config."""

@@ -26,13 +26,14 @@ def state_of(optimizer: torch.optim.Optimizer, scheduler: object, twin: object) 
 
     It is None if some part can't be read, as a generator can't.
     """
-    numbers = dict[int, int]()
+    numbers = dict[int, int]()  # by id, the objects met so far, so that cycles end
 
     def read(thing: Any, of_twin: Any) -> State:
         if isinstance(thing, Sized) and getattr(thing, "ndim", 1) and len(thing) > ENTRIES_MAX:
             return {"length": len(thing)}
         if (text := states.as_text(thing, TEXT_MAX)) is not None:
             return text
+        # What the twin shares belongs to no single scheduler; a shared function is still read, for its code and cells.
         if isinstance(thing, torch.optim.Optimizer) or (thing is of_twin and not isinstance(thing, FunctionType)):
             return None
         if id(thing) in numbers:

@@ -43,12 +43,12 @@ class OwnExperts(TorchDispatchMode):
         if func is torch.ops.aten.clone.default:
             copied = torch.empty_like(whole)
             part.view_in(copied).copy_(part.view_in(whole))
-            self._parts[copied.data_ptr(), copied.shape] = part
+            self._parts[copied.data_ptr(), copied.shape] = part  # the clone is treated like the listed weights
             return copied
         if func.overloadpacket not in FILLS:
             why = f"its experts are initialised with {func}, which needs all of them; train it without groups"
             raise ConfigError("model.path", tuple(whole.shape), why)
-        if whole[0].numel() % NORMAL_BLOCK:
+        if whole[0].numel() % NORMAL_BLOCK:  # filling expert by expert would then draw other numbers
             return func(*args, **named)
         needed = part_of(len(whole), part.degree, part.rank)
         discarded = torch.empty_like(whole[0])

@@ -111,12 +111,12 @@ class ModelParallelGroup:
         sends = {peer: tensor.contiguous() for peer, tensor in zip(peers, outgoing, strict=True)}
         kept = sends.pop(self.rank)
         receives = {peer: output.contiguous() for peer, output in zip(peers, outputs, strict=True) if peer in sends}
-        if self._shift is None:
+        if self._shift is None:  # there is no communication, as within `alone`: zeros stand in
             receives = {peer: torch.zeros_like(output) for peer, output in receives.items()}
         else:
             self._shift([(peer, tensor.detach()) for peer, tensor in sends.items()], [*receives.items()])
         for peer, output in zip(peers, outputs, strict=True):
-            if (arrived := receives.get(peer, kept)) is not output:
+            if (arrived := receives.get(peer, kept)) is not output:  # this rank's own part, or a separate buffer
                 output.copy_(arrived)
 
     # -- among all ranks ---------------------------------------------------------------------------------------
@@ -170,7 +170,7 @@ class ModelParallelGroup:
         """
         rows = table.cpu().tolist()
         is_damaged = any(complements != [~count for count in counts] for counts, complements in rows)
-        if is_damaged and self._shift and self._interrupt:
+        if is_damaged and self._shift and self._interrupt:  # without communication, zeros arrive, which is no damage
             self._interrupt(RuntimeError("the counts of a group's tokens have arrived damaged"))
         experts = [part_of(table.shape[-1], self.size, rank) for rank in range(self.size)]
         own_counts, _ = rows[self.rank]

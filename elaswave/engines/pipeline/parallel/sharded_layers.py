@@ -33,7 +33,7 @@ class ShardedLayers(Layers):
 
     def __init__(self, whole: Layers, group: ModelParallelGroup) -> None:
         """Lay out the weight shards; raise ConfigError if the model can't be sharded so."""
-        vars(self).update(vars(whole))
+        vars(self).update(vars(whole))  # begin as a shallow copy of the unsharded layers
         self.whole = whole
         self.group = group
         self.degrees = group.degrees
@@ -44,7 +44,7 @@ class ShardedLayers(Layers):
         self.norm_limits = self._by_shard(whole.norm_limits)
         self.bias_rates = self._by_shard(whole.bias_rates)
         self.float32_parameters = tuple(self._by_shard(dict.fromkeys(whole.float32_parameters)))
-        self._gives_own_logits = False
+        self._gives_own_logits = False  # whether the loss takes one rank's part of the vocabulary
         for name, index in whole.parameter_table.of_layer(self.num_layers - 1):
             shape = whole.parameter_table.parameters[index].shape
             path = f"{self.names[-1]}.{name}"
@@ -77,14 +77,15 @@ class ShardedLayers(Layers):
     def _lay_out(self) -> None:
         """Build the sharded parameter table: each unit's replicated parameters, then a new unit per unit and shard."""
         table = self.whole.parameter_table
+        # Each key is a new unit: (unit of the whole model, holders). The replicated ones keep their numbers.
         units = {(unit, UNCUT): [] for unit in range(len(table.layers_by_unit))} | grouped(
             ((parameter.unit, holders), (source, part))
             for source, parameter in enumerate(table.parameters)
-            for holders, part in self._shards_of(source).items()
+            for holders, part in self._shards_of(source).items()  # `holders` is (degree, rank), or `UNCUT` for all
         )
         parameters = list[Parameter]()
         for unit, entries in enumerate(units.values()):
-            for source, part in entries:
+            for source, part in entries:  # the whole parameter's index, and its shard or None
                 whole = table.parameters[source]
                 shape = whole.shape if part is None else part.shape_of(whole.shape)
                 start = parameters[-1].stop if parameters else 0
@@ -99,7 +100,7 @@ class ShardedLayers(Layers):
     def compare_with_whole(self, inputs: Any, build: Callable[[int], nn.Module] | None = None) -> None:
         """Raise ConfigError unless the group computes what one worker does; `inputs` are those of a micro-batch."""
         trial = self.model.architecture.shard_trial(inputs, self.degrees)
-        if trial is None:
+        if trial is None:  # the model needs no test, as a built-in one
             return
         if not self._plan.may_be_unused:
             self._check_patterns()
@@ -128,11 +129,11 @@ class ShardedLayers(Layers):
         self.group.rank = rank
         table = self.parameter_table
         own_units = {unit for unit, (degree, index) in enumerate(self._weight_shards) if rank % degree == index}
-        held = {
+        own_index_of = {
             source: index for index, source in enumerate(self._sources) if table.parameters[index].unit in own_units
         }
         layers = tuple(
-            tuple((name, held[source]) for name, source in uses) for uses in self.whole.parameter_table.layers
+            tuple((name, own_index_of[source]) for name, source in uses) for uses in self.whole.parameter_table.layers
         )
         self.parameter_table = replace(table, layers=layers)
         self.salts |= dict.fromkeys(

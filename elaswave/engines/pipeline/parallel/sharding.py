@@ -58,7 +58,7 @@ def _map_hidden(move: Move, value: Any) -> Any:
     return (move(value[0]), *value[1:]) if isinstance(value, tuple) else move(value)
 
 
-class _Swap(nn.Module):
+class _BlockOnShard(nn.Module):
     """Replaces a block in its shell: calls it with the sequence shard, while the shell sees a full-size stand-in.
 
     Attributes:
@@ -74,7 +74,7 @@ class _Swap(nn.Module):
         keep_attributes(block, self)
 
     def forward(self, stand_in: torch.Tensor, *others: Any, **named: Any) -> Any:
-        if self._group is not None and (mask := COUNTED_TOKENS.get()) is not None:
+        if self._group is not None and (mask := COUNTED_TOKENS.get()) is not None:  # routers see only this shard
             counted = self._group.own_part(mask.flatten(), 0)
             COUNTED_TOKENS.set(counted if len(counted) else None)  # the layer resets it
         output = self.block(self.sequence_shards.pop(), *others, **named)
@@ -112,20 +112,25 @@ class LayerSharder:
                 yield linear, partial(split_backward.product_with, linear)
 
     def shard(self, layer: nn.Module) -> Wrappers:
-        """Replace a layer's weights by copies of this rank's shards, and yield the wrappers with its collectives."""
+        """Replace a layer's weights by copies of this rank's shards, and yield the wrappers with its collectives.
+
+        The layer changes while this is iterated, so iterate once, to the end. A *shell* is the cut-down copy of a model
+        of transformers around a block. It makes masks and positions from its input's shape, so the shard must bypass
+        it.
+        """
         styles = self._styles_in(layer)
         for module, style in styles.items():
-            yield from self._exchanges_of(module, style, layer)
+            yield from self._exchanges_of(module, style, layer)  # first, as these read the sizes of whole weights
         self._shard_weights(layer)
         if isinstance(layer, ShellLayer):
             self._shell_layer = layer
             if self._is_sequence_parallel:
-                swap = layer.wrap_module(partial(_Swap, self._group if EXPERTS in styles.values() else None))
-                yield layer, partial(self._bypass_shell, swap)
+                block = layer.wrap_module(partial(_BlockOnShard, self._group if EXPERTS in styles.values() else None))
+                yield layer, partial(self._bypass_shell, block)
         if self._is_sequence_parallel:
             yield from self._gathers_for_children(layer, styles, is_mixture=False)
         if self._group.tensor > 1:
-            yield layer, self._convert_at_borders
+            yield layer, self._convert_at_borders  # outermost: it gathers or scatters the layer's input and output
 
     def _shard_weights(self, layer: nn.Module) -> None:
         """Replace parameters and buffers, among which are frozen weights, by new ones with this rank's shards."""
@@ -145,10 +150,11 @@ class LayerSharder:
         if style in (*ROWS, SPLIT_INPUT):
             yield module, partial(self._row_parallel, self._linear_in(module, style), style == SPLIT_INPUT)
         elif style == GATHERED:
+            # A head that keeps its own logits gathers only in evaluations, and then after the whole layer.
             yield layer if self._borders.gives_own_logits else module, partial(self._gather_columns, len(module.weight))
         elif style == EMBEDDING:
             held = group.own_range(len(module.weight))
-            module.padding_idx = held.index(module.padding_idx) if module.padding_idx in held else None
+            module.padding_idx = held.index(module.padding_idx) if module.padding_idx in held else None  # a local row
             yield module, partial(vocabulary.look_up, group, len(module.weight))
         elif style == EXPERTS:
             if "num_experts" not in vars(module):
@@ -169,12 +175,12 @@ class LayerSharder:
         for child in parent.children():
             style = styles[child]
             inside = {styles[part] for part in child.modules()}
-            if style in (EXPERTS, *ROWS):
+            if style in (EXPERTS, *ROWS):  # these have exchanges of their own
                 continue
             if EXPERTS in inside or isinstance(child, nn.ModuleList | nn.ModuleDict):
                 yield from self._gathers_for_children(child, styles, is_mixture=is_mixture or EXPERTS in inside)
             elif inside & MATRICES or ([*child.children()] and not is_mixture):
-                yield child, partial(self._on_all_tokens, style not in COLUMNS)
+                yield child, partial(self._on_all_tokens, style not in COLUMNS)  # a colwise output keeps all tokens
 
     # -- sequence shards -------------------------------------------------------------------------------------------
 
@@ -212,7 +218,7 @@ class LayerSharder:
     def _convert_at_borders(self, forward: Forward, x: Any) -> Any:
         """Call the layer, gathering or scattering the sequence before and after it as its `Borders` require."""
         takes_shard, gives_shard, _ = self._borders
-        x, self._shape = x if takes_shard else (x, None)
+        x, self._shape = x if takes_shard else (x, None)  # a shard comes paired with the shape of all tokens
         try:
             if takes_shard != self._is_sequence_parallel:
                 x = self._gather_sequence(x) if takes_shard else self._scatter_sequence(x)
@@ -221,16 +227,16 @@ class LayerSharder:
                 output = self._scatter_sequence(output) if gives_shard else self._gather_sequence(output)
             return (output, self._shape) if gives_shard else output
         finally:
-            self._shape = None
+            self._shape = None  # so that `_full_shape` refuses a later recomputation
 
-    def _bypass_shell(self, swap: _Swap, forward: Forward, x: Any) -> Any:
+    def _bypass_shell(self, block: _BlockOnShard, forward: Forward, x: Any) -> Any:
         """Hand the sequence shard straight to the block; its shell gets zeros of the full shape, to make masks from."""
         sequence_shard = _hidden_states(x)
-        swap.sequence_shards.append(sequence_shard)
+        block.sequence_shards.append(sequence_shard)
         output = forward(
             _map_hidden(lambda _: sequence_shard.new_zeros(()).expand(*self._full_shape(), sequence_shard.shape[-1]), x)
         )
-        return _map_hidden(lambda _: swap.sequence_shards.pop(), output)
+        return _map_hidden(lambda _: block.sequence_shards.pop(), output)
 
     def _on_all_tokens(self, gives_shard: bool, forward: Forward, /, *arguments: Any, **named: Any) -> Any:
         """Call a module with all tokens in place of the sequence shard that is its first argument."""

@@ -73,15 +73,15 @@ def compare_shards(
     A layer is skipped if it is like an earlier one, and keeps the shape of its input.
     """
     x = cast(inputs, torch.float32)
-    repeatable = set[str]()
+    skippable_kinds = set[str]()
     with torch.random.fork_rng(devices=[]), torch.compiler.set_stance(EAGER):
         torch.default_generator.manual_seed(0)
         for name, layer, borders in layers:
-            if (kind := _kind_of(name, layer, plan)) in repeatable:
+            if (kind := _kind_of(name, layer, plan)) in skippable_kinds:
                 continue
             output = _compared_output(name, layer.eval(), borders, plan, degrees, x)
             if [part.shape for part in tensors_in(output)[:1]] == [part.shape for part in tensors_in(x)[:1]]:
-                repeatable.add(kind)
+                skippable_kinds.add(kind)
             x = output
 
 
