@@ -50,7 +50,7 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
     without_weights = cache(partial(_without_weights, config))
     profile = shape_of(config.model)
     experts_per_token, unused = 0, Counter[int]()
-    if profile is None:
+    if profile is None:  # no formula knows this model, so it is traced
         model = without_weights()
         profile = model.profile()
         layers = traced_layers(config, [model.skeleton(number) for number in range(model.num_layers)])
@@ -111,11 +111,11 @@ def check_size(config: Config, *, is_on_cpu: bool) -> None:
     is_transformer = model.name in ("gpt", "encoder")
     needed = max(profile.unit_elements) * FLOAT_BYTES
     if is_on_cpu:
-        held = max(*profile.unit_elements, sum(profile.unit_elements) // config.parallelism.stages)
+        held_elements = max(*profile.unit_elements, sum(profile.unit_elements) // config.parallelism.stages)
         layers = _with_loss(config, _transformer_layers(config)) if is_transformer else [LayerMemory()]
         saved = [layer.saved for layer in layers]
-        of_stage = 0 if config.training.activation_checkpointing else sum(saved) // config.parallelism.stages
-        needed = held * TRAINED_BYTES_MIN + max(*saved, of_stage)
+        saved_by_stage = 0 if config.training.activation_checkpointing else sum(saved) // config.parallelism.stages
+        needed = held_elements * TRAINED_BYTES_MIN + max(*saved, saved_by_stage)
     group_size = config.parallelism.degrees.group_size
     needed //= group_size
     if needed > (available := _memory_of_process()):
@@ -161,14 +161,14 @@ def _micro_batch_flops(config: Config) -> float:
 
 def _optimizer_sizes(config: Config) -> tuple[int, int]:
     """Return the optimizer's bytes of master weight and state per element, and the flat tensors in its update."""
-    if config.optimizer.name == "adamw" and not config.optimizer.options:
+    if config.optimizer.name == "adamw" and not config.optimizer.options:  # known without importing torch
         return ADAMW_STATE_BYTES, 1
     if config.optimizer.name == "muon":  # its momentum takes the place of AdamW's, and travels with the new weights
         return ADAMW_STATE_BYTES, 2
     make = optimizer_maker(config.optimizer)
     with suppress(NotElastic):
         return discover_unfused(make, [{}])[1].element_bytes, 1
-    schema = discover_whole(make, {}, 2)
+    schema = discover_whole(make, {}, 2)  # the optimizer is not elementwise, and needs whole weights
     return schema.element_bytes, max(2, len(schema.kinds))
 
 

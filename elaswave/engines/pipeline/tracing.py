@@ -49,13 +49,13 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
 
 def unused_experts(config: Config, table: ParameterTable) -> tuple[int, Counter[int]]:
     """Return an MoE model's experts per token, and by layer the number of expert weights that a token skips."""
-    text = read_config(config.model).get_text_config() if config.model.name == "transformers" else None
-    chosen = getattr(text, "num_experts_per_tok", None) or 0
+    text_config = read_config(config.model).get_text_config() if config.model.name == "transformers" else None
+    experts_per_token = getattr(text_config, "num_experts_per_tok", None) or 0
     unused = Counter[int]()
     for weight in table.parameters:
-        if chosen and len(weight.shape) == 3:  # transformers stacks the matrices of all experts
-            unused[weight.uses[0][0]] += (weight.shape[0] - chosen) * prod(weight.shape[1:])
-    return chosen, unused
+        if experts_per_token and len(weight.shape) == 3:  # transformers stacks the matrices of all experts
+            unused[weight.uses[0][0]] += (weight.shape[0] - experts_per_token) * prod(weight.shape[1:])
+    return experts_per_token, unused
 
 
 def _sized_by_weights(layer: nn.Module, dtype: torch.dtype, *, is_split: bool) -> LayerMemory:

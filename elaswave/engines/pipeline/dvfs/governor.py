@@ -134,8 +134,8 @@ class Governor:
         self._index_in_chosen = 0  # `chosen` belongs to the old plan until the first commit of a new one
         self._epoch = 0
         self.supported_mhz: list[int] = []
-        self._available: AvailableClocks | None = None  # to all members; None if one of them sets no clock
-        self._choose: Callable[[AvailableClocks], Clocks] | None = None  # for the present plan
+        self._common_clocks: AvailableClocks | None = None  # to all members; None if one of them sets no clock
+        self._choose_clocks: Callable[[AvailableClocks], Clocks] | None = None  # for the present plan
         self._stragglers: set[int] = set()  # members whose slowness the plan allows for already
         self._is_real = config.dvfs.backend in (DvfsBackend.NVML, DvfsBackend.CPUFREQ)
         self._measures_nominal = self._is_real and not config.dvfs.nominal_mhz
@@ -148,7 +148,7 @@ class Governor:
         self._thread = threading.Thread(target=self._serve, name="elaswave-clocks", daemon=True)
         # gives all members' chosen clocks, and the MHz applied here
         self._request: Future[tuple[Clocks, int]] | None = None
-        self._mhz = 0
+        self._applied_mhz = 0
         self._planned_slowdown = 1.0  # of a real device; known with each request, long before the readings
 
     def open(self, location: WorkerLocation) -> None:
@@ -158,7 +158,7 @@ class Governor:
         self._device = device_of(self._config.dvfs.backend, location)
         self._backend = open_backend(self._config.dvfs, [self._device])
         if (backend := self._backend) is not None:
-            self._mhz = backend.get(self._device)
+            self._applied_mhz = backend.get(self._device)
             self.supported_mhz = [backend.nominal_mhz(self._device), *backend.range_mhz(self._device)]
             self._thread.start()
         if isinstance(backend, Simulated):
@@ -170,8 +170,8 @@ class Governor:
     def set_supported_clocks(self, by_member: Sequence[Sequence[int]]) -> None:
         """Store the `supported_mhz` of every member, from which clocks are chosen for the next plan."""
         known = [AvailableClocks(nominal_mhz=clocks[0], range_mhz=tuple(clocks[1:])) for clocks in by_member if clocks]
-        self._available = common_clocks(known) if len(known) == len(by_member) else None
-        self._choose = None
+        self._common_clocks = common_clocks(known) if len(known) == len(by_member) else None
+        self._choose_clocks = None
 
     def choose_for_plan(
         self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None
@@ -180,23 +180,23 @@ class Governor:
 
         `costs` are the layers' relative times, and `slowdowns` tell how much slower each member is than its peers.
         """
-        if self._backend is None or self._available is None:
+        if self._backend is None or self._common_clocks is None:
             return
         config = self._config
         self._member_index = member
         self._epoch = plan.epoch
         self._stragglers = {index for index, slowdown in enumerate(slowdowns or ()) if slowdown > 1}
-        self._choose = partial(clocks_of, plan, costs, config.parallelism, config.dvfs, slowdowns=slowdowns)
+        self._choose_clocks = partial(clocks_of, plan, costs, config.parallelism, config.dvfs, slowdowns=slowdowns)
         self._next_reading = Deadline(SAMPLE_S)
         self._request = None
-        if self._available.nominal_mhz:
-            self._choose_anew(self._available.nominal_mhz)
+        if self._common_clocks.nominal_mhz:  # otherwise it must first be measured under load
+            self._choose_anew(self._common_clocks.nominal_mhz)
 
     def applied_mhz(self) -> int:
         """Return the clock that this worker's device runs at, or `NOT_YET` while that isn't known."""
-        if self._choose is None or (self._request is not None and not self._request.done()):
+        if self._choose_clocks is None or (self._request is not None and not self._request.done()):
             return NOT_YET
-        if self._request is not None and not self._is_real:
+        if self._request is not None and not self._is_real:  # a simulated device tells its clock at once
             return self._request.result()[1]
         self._read_clock()  # for a worker without passes
         return statistics.median_high(self._readings_mhz) if len(self._readings_mhz) == SAMPLES else NOT_YET
@@ -206,36 +206,36 @@ class Governor:
 
         Every member comes to the same decision.
         """
-        if self._choose is None or NOT_YET in applied:
+        if self._choose_clocks is None or NOT_YET in applied:
             return
         if self._request is None:  # these are the clocks that the devices reach by themselves
             self._choose_anew(max(applied))
             return
-        self.chosen = asked = self._request.result()[0]
-        self._mhz = applied[self._member_index]
+        self.chosen = chosen = self._request.result()[0]
+        self._applied_mhz = applied[self._member_index]
         self._index_in_chosen = self._member_index
-        found = without_noise(asked, applied, self._stragglers) if self._is_real else tuple(applied)
-        if self.is_settled and found == asked.mhz:
+        measured_mhz = without_noise(chosen, applied, self._stragglers) if self._is_real else tuple(applied)
+        if self.is_settled and measured_mhz == chosen.mhz:  # nothing has changed since the last report
             return
-        self.is_settled = found == asked.mhz
+        self.is_settled = measured_mhz == chosen.mhz
         self._recorder.emit(
             ClocksApplied,
             epoch=self._epoch,
             step=step,
-            asked_mhz=asked.mhz[self._member_index],
-            mhz=self._mhz,
+            asked_mhz=chosen.mhz[self._member_index],
+            mhz=self._applied_mhz,
             settled=self.is_settled,
             simulated=not self._is_real,
-            reason=asked.reason,
+            reason=chosen.reason,
         )
         if self.is_settled:
             return
         self._next_reading = Deadline(min(2 * self._next_reading.timeout_s, SAMPLE_MAX_S))
-        boosted = [mhz for mhz, requested in zip(found, asked.requested_mhz, strict=True) if mhz > requested]
-        if self._measures_nominal and max(boosted, default=0) > asked.request.profile.nominal_mhz:
+        boosted = [mhz for mhz, requested in zip(measured_mhz, chosen.requested_mhz, strict=True) if mhz > requested]
+        if self._measures_nominal and max(boosted, default=0) > chosen.request.profile.nominal_mhz:
             self._choose_anew(max(boosted))  # the devices were idle or hot when they were measured
         else:
-            self._start(lambda: choose_again(asked, found))
+            self._request_clocks(lambda: choose_again(chosen, measured_mhz))  # the others adapt to those that deviate
 
     def event_fields(self, busy_s: float, step_s: float) -> CommitFields:
         """Return the clock and the modelled energy of this worker's step, as fields of the commit event.
@@ -246,11 +246,11 @@ class Governor:
         if self.chosen is None:
             return {}
         profile = self.chosen.request.profile
-        load_s = busy_s / profile.slowdown(self._mhz)
+        load_s = busy_s / profile.slowdown(self._applied_mhz)
         nominal_s = nominal_step_s(self.chosen, self._index_in_chosen, busy_s, step_s)
         return {
-            "mhz": self._mhz,
-            "energy_j": profile.energy_j(self._mhz, load_s, step_s),
+            "mhz": self._applied_mhz,
+            "energy_j": profile.energy_j(self._applied_mhz, load_s, step_s),
             "energy_nominal_j": profile.energy_j(profile.nominal_mhz, load_s, nominal_s),
             "step_nominal_s": nominal_s,
         }
@@ -263,7 +263,7 @@ class Governor:
         """
         if self._is_real or self.chosen is None:
             return self._planned_slowdown
-        return self.chosen.request.profile.slowdown(self._mhz)
+        return self.chosen.request.profile.slowdown(self._applied_mhz)
 
     def throttled(self, mark_part: MarkPart, device: torch.device, note_idle: Callable[[], None]) -> MarkPart:
         """Wrap `mark_part`, so that each pass sleeps as a simulated clock requires, or ends by reading a real clock.
@@ -284,7 +284,7 @@ class Governor:
 
         @contextmanager
         def mark_throttled_part(part: StepPart, **fields: int) -> Generator[None]:
-            with mark_part(part, **fields), throttle.at(self._mhz, device):
+            with mark_part(part, **fields), throttle.at(self._applied_mhz, device):
                 yield
                 note_idle()
 
@@ -301,7 +301,7 @@ class Governor:
         if self._cores:
             os.sched_setaffinity(0, self._cores)
         self._backend = None
-        self._choose = None
+        self._choose_clocks = None
         self._cores = ()
 
     def _submit(self, call: Callable[[], Any]) -> Future[Any]:
@@ -327,14 +327,14 @@ class Governor:
 
     def _choose_anew(self, nominal_mhz: int) -> None:
         """Adopt a nominal clock, and choose the plan's clocks as if every device would apply its own."""
-        assert self._available is not None
-        assert self._choose is not None
+        assert self._common_clocks is not None
+        assert self._choose_clocks is not None
         self.supported_mhz[0] = nominal_mhz
-        self._available = replace(self._available, nominal_mhz=nominal_mhz)
+        self._common_clocks = replace(self._common_clocks, nominal_mhz=nominal_mhz)
         self.is_settled = False
-        self._start(partial(self._choose, self._available))
+        self._request_clocks(partial(self._choose_clocks, self._common_clocks))
 
-    def _start(self, choose: Callable[[], Clocks]) -> None:
+    def _request_clocks(self, choose: Callable[[], Clocks]) -> None:
         """Call `choose` for all workers' clocks, and set this device's, in the background."""
         backend = self._backend
         device = self._device
@@ -346,7 +346,7 @@ class Governor:
             chosen = choose()
             mhz = chosen.requested_mhz[member]
             may_exceed = self._measures_nominal and mhz >= chosen.request.nominal_mhz
-            if self._is_real:
+            if self._is_real:  # readings of the old clock no longer count
                 self._readings_mhz.clear()
                 self._planned_slowdown = chosen.request.profile.slowdown(max(mhz, chosen.mhz[member]))
             return chosen, backend.set(device, mhz, may_exceed=may_exceed)

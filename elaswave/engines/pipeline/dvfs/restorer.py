@@ -74,7 +74,7 @@ def request_limit(policy: Path, holder: str, khz: int, up_to_khz: int = 0) -> No
     records = RECORDS if os.access(RECORDS, os.W_OK) else tempfile.gettempdir()
     file = Path(records, f"elaswave-cpufreq-{hashlib.sha256(bytes(policy.resolve())).hexdigest()[:16]}")
     with _locked(policy):
-        if not (khz or file.exists()):
+        if not (khz or file.exists()):  # there is no request to withdraw
             return
         original, earlier = json.loads(file.read_text()) if file.exists() else (int(limit.read_text()), {})
         known = {**earlier, holder: max(khz, min(original, up_to_khz))}

@@ -145,9 +145,9 @@ class DeviceMessages:
         assert delivery.computed is not None
         self._stream.wait_event(delivery.computed)
         for tensor in delivery.content.tensors:
-            tensor.record_stream(self._stream)
+            tensor.record_stream(self._stream)  # or the allocator could reuse its memory too early
         tensors = [*map(flat, delivery.content.tensors)]
-        delivery.content = ActivationMessage()
+        delivery.content = ActivationMessage()  # so that the tensors can be freed once they are sent
         self._launch(_as_bytes(delivery.peer, [*tensors, self._digest(tensors, delivery.header)]), [])
 
     def _post_receive(self, delivery: Delivery) -> None:
@@ -215,7 +215,7 @@ class DeviceMessages:
 
     def _wake_on_oldest(self) -> None:
         """Have the communicator's waits wake up when the oldest posted transfer has finished on the device."""
-        if self._posted and not (oldest := self._posted[0]).is_watched:
+        if self._posted and not (oldest := self._posted[0]).is_watched:  # each event is watched only once
             assert oldest.finished is not None
             oldest.is_watched = True
             self._group.communicator.watch_device(oldest.finished)

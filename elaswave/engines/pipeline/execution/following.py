@@ -60,19 +60,19 @@ class ScriptFollower:
         self._trials = trials
         self._loss = loss
         self._source = source
-        self._seen = self.look()  # what the copies are equal to
-        self._copies: dict[int, Contents] = {}  # by layer, its copy's state that isn't shared with the script
+        self._script_record = self.look()  # what the copies are equal to
+        self._copy_records: dict[int, Contents] = {}  # by layer, its copy's state that isn't shared with the script
         self._changed: dict[Path, str] = {}  # each slot that the script has ever changed, with a digest of its value
         self._unread = set[Path]()  # those that differ between workers, and that no output depends on
         self._notes = set[Path]()
         self._caches = set[Path]()
-        self._tried = set[Path]()  # notes, for which all workers have tried their layers
-        self._partial = set[Path]()  # notes that no single copy has whole
-        self._hidden: dict[Path, tuple[Slot, Any, Unknown]] = {}
+        self._tried_notes = set[Path]()  # notes, for which all workers have tried their layers
+        self._partial_notes = set[Path]()  # notes that no single copy has whole
+        self._hidden: dict[Path, tuple[Slot, Any, Unknown]] = {}  # each with its real value and its stand-in
         self._digest: int | None = None
         self._is_revealed = self._is_computing = False
         self._step = 0
-        self._at_start = self._at_end = self._seen  # of that step's passes
+        self._before_passes = self._after_passes = self._script_record  # of that step's passes
 
     def look(self) -> Contents:
         """Take a record of the script's objects and of the variables that their code names, to find later changes."""
@@ -85,8 +85,10 @@ class ScriptFollower:
     def take_up(self, number: int, layer: nn.Module) -> Callable[[Any], Any]:
         """Start to track a new copy of a layer, and return the function that calls it."""
         self.note_copy(number, layer)
-        originals = self._seen.modules
-        pairs = [(originals[key][0], x) for key, (x, _) in self._copies[number].modules.items() if key in originals]
+        originals = self._script_record.modules
+        pairs = [
+            (originals[key][0], x) for key, (x, _) in self._copy_records[number].modules.items() if key in originals
+        ]
         has_own_forward = any("forward" in vars(original) for original, _ in pairs)
         return partial(_call_in_place_of, pairs, layer) if has_own_forward else layer
 
@@ -94,33 +96,35 @@ class ScriptFollower:
         """Record the present state of a layer's copy, so that what its passes write can be found later."""
         root = layer.shell if isinstance(layer, ShellLayer) else layer
         if number in self._layers.script_modules.modules:
-            self._copies[number] = Contents({"": root}, skipped=self._seen.things)
+            self._copy_records[number] = Contents({"": root}, skipped=self._script_record.things)
         else:
-            self._copies[number] = Contents({})
+            self._copy_records[number] = Contents({})
 
     def _note_copy_again(self, number: int) -> None:
         """Renew the record of a layer's copy, so that its present state no longer counts as a change."""
-        self._copies[number] = Contents({"": self._copies[number].module_at["",]}, skipped=self._seen.things)
+        self._copy_records[number] = Contents(
+            {"": self._copy_records[number].module_at["",]}, skipped=self._script_record.things
+        )
 
     def forget(self, numbers: Iterable[int]) -> None:
         for number in numbers:
-            self._copies.pop(number, None)
+            self._copy_records.pop(number, None)
 
     def _owner_of(self, path: Path) -> tuple[Any, Path]:
         """Return the script's innermost module on a path, if there is any, and the rest of the path."""
         for length in range(len(path) - 1, 0, -1):
-            if (module := self._seen.module_at.get(path[:length])) is not None:
+            if (module := self._script_record.module_at.get(path[:length])) is not None:
                 return module, path[length:]
         return None, path
 
     def _copies_of(self, module: nn.Module) -> dict[int, nn.Module]:
         """Return the held copies of one of the script's modules, by the number of their layer."""
-        return {number: x.modules[id(module)][0] for number, x in self._copies.items() if id(module) in x.modules}
+        return {number: x.modules[id(module)][0] for number, x in self._copy_records.items() if id(module) in x.modules}
 
     def _slots_in_copies(self, path: Path) -> dict[int, Slot]:
         """Return, by layer, where the held copies keep the value that the script has at `path`."""
         owner, rest = self._owner_of(path)
-        places = {n: (x, x.modules[id(owner)][1]) for n, x in self._copies.items() if id(owner) in x.modules}
+        places = {n: (x, x.modules[id(owner)][1]) for n, x in self._copy_records.items() if id(owner) in x.modules}
         return {number: slot for number, (x, start) in places.items() if (slot := x.slot((*start, *rest)))}
 
     # -- the script's changes ----------------------------------------------------------------------------------
@@ -138,20 +142,20 @@ class ScriptFollower:
 
         A repeated step sees the script's objects as it did the first time: later changes are undone meanwhile.
         """
-        if self._is_computing:
+        if self._is_computing:  # within another such context, as when a check computes again
             yield
             return
         with self.revealed():
             is_repeated = step == self._step
-            later_changes = self._at_end.changes().keys() - self._notes if is_repeated else set()
-            present = self.look() if later_changes else self._seen
+            later_changes = self._after_passes.changes().keys() - self._notes if is_repeated else set()
+            present = self.look() if later_changes else self._script_record
             if is_repeated:
-                self._at_start.restore(later_changes | (self._notes - self._partial))
+                self._before_passes.restore(later_changes | (self._notes - self._partial_notes))
             elif step.bit_count() == 1 and self._unread:  # in steps 1, 2, 4, ..., test these values again
                 self._changed |= {path: self._describe(path) for path in self._unread}
                 self._unread, self._digest = set(), None
             self._follow()
-            self._step, self._at_start = step, self._seen
+            self._step, self._before_passes = step, self._script_record
             self._is_computing = True
             has_ended = False
             try:
@@ -160,48 +164,48 @@ class ScriptFollower:
             finally:
                 self._is_computing = False
                 self._collect_writes(is_alone=is_alone, tries=has_ended)
-                self._at_end = self._seen
+                self._after_passes = self._script_record
                 if later_changes:
                     present.restore(later_changes)
 
     def _follow(self) -> None:
         """Apply to the copies what the script has changed since the last `look`, rebuilding layers if necessary."""
-        changes = self._seen.changes()
+        changes = self._script_record.changes()
         if not changes:
             return
-        to_copy_again, restructured, written = set[int](), set[int](), set[int]()
+        to_copy_again, restructured, updated_in_place = set[int](), set[int](), set[int]()
         script_layers = self._layers.script_modules.modules
         # The script may have emptied a cache that its own module has never filled.
         for path, before in (dict.fromkeys(self._caches, MISSING) | changes).items():
-            slot = self._seen.slot(path)
+            slot = self._script_record.slot(path)
             if slot and type(slot.read()) is Unknown:  # from another worker, or from a checkpoint
                 slot.write(before)
                 self._notes.add(path)
-                self._partial.add(path)
+                self._partial_notes.add(path)
             elif path == MODES:
-                to_copy_again |= set(range(self._layers.num_layers)) - script_layers.keys()
+                to_copy_again |= set(range(self._layers.num_layers)) - script_layers.keys()  # those without a module
             elif path[0] == ":loss":
-                self._loss.set_device(self._held.device)
+                self._loss.set_device(self._held.device)  # this takes up the script's loss again
             elif path in changes and self._changes_parts(path, before):
                 restructured |= {*self._layers_with(path), *self._layers.list_again()}
-            elif ":" not in path[0]:
+            elif ":" not in path[0]:  # within a layer
                 to_copy_again |= self._apply_to_copies(path, before)
-                written |= self._copies_of(self._owner_of(path)[0]).keys()
+                updated_in_place |= self._copies_of(self._owner_of(path)[0]).keys()
         has_other_modes = any(path[-1] == "training" for path in changes)
         for number in script_layers if has_other_modes else restructured:
             self._layers.check_again(number, has_other_parts=number in restructured)
         if restructured:
             self._layers.check_parts_again(self._source.first_batch()[0])
-        self._seen = self.look()
+        self._script_record = self.look()
         self._changed |= dict.fromkeys(changes, "")  # first, as `_describe` leaves out all tracked paths
         self._changed |= {path: self._describe(path) for path in changes}
         self._digest = None
         self._held.copy_again(restructured, has_other_parts=True)
         self._held.copy_again(to_copy_again - restructured)
-        written -= to_copy_again | restructured
+        updated_in_place -= to_copy_again | restructured
         self._calls.seeded.observe_again()
-        self._held.note_changes(written)
-        for number in written:
+        self._held.note_changes(updated_in_place)
+        for number in updated_in_place:
             self._note_copy_again(number)
 
     def _changes_parts(self, path: Path, before: Any) -> bool:
@@ -209,7 +213,7 @@ class ScriptFollower:
         owner, rest = self._owner_of(path)
         if owner is not None and rest[0] in PARTS:
             return True
-        slot = self._seen.slot(path)
+        slot = self._script_record.slot(path)
         return path[0] == ":model" and not (is_shared(before) and is_shared(slot and slot.read()))
 
     def _layers_with(self, path: Path) -> list[int]:
@@ -220,22 +224,25 @@ class ScriptFollower:
         return inside or ([] if ":" in path[0] else [*originals])
 
     def _apply_to_copies(self, path: Path, before: Any) -> set[int]:
-        """Give a changed value to the copies of its module, and return the layers that must be copied again instead."""
-        owner, (name, *rest) = self._owner_of(path)
-        copies = self._copies_of(owner)
-        if name == "_buffers" and rest:
-            values = owner._buffers.get(rest[0])
-            return {n for n, copied in copies.items() if not _fill(copied._buffers.get(rest[0]), values)}
+        """Give a changed value to the copies of its module, and return the layers that must be copied again instead.
+
+        `before` is the object that the script had at `path`.
+        """
+        owner, (name, *inner_keys) = self._owner_of(path)
+        copies_by_layer = self._copies_of(owner)
+        if name == "_buffers" and inner_keys:
+            values = owner._buffers.get(inner_keys[0])
+            return {n for n, copied in copies_by_layer.items() if not _fill(copied._buffers.get(inner_keys[0]), values)}
         value = vars(owner).get(name, MISSING)
-        if name in HOOKS and any(self._seen.modules.keys() & bound_to(hook) for hook in value.values()):
-            return {*copies}
+        if name in HOOKS and any(self._script_record.modules.keys() & bound_to(hook) for hook in value.values()):
+            return {*copies_by_layer}  # a hook is bound to a script's module, and only copying binds it to the copy
         if name not in HOOKS and (name == "_compiled_call_impl" or not is_shared(value)):
-            return {*self._copies}  # other layers may have copies of the same object
-        is_own = path in self._notes or path in self._caches
+            return {*self._copy_records}  # all held layers: the value can't be shared, and any may have a copy of it
+        is_written_by_passes = path in self._notes or path in self._caches
         to_copy_again = set()
-        for number, copied in copies.items():
+        for number, copied in copies_by_layer.items():
             slot = Slot(vars(copied), name)
-            if not rest and (is_own or slot.read() is before):
+            if not inner_keys and (is_written_by_passes or slot.read() is before):
                 slot.write(value)
             elif slot.read() is not value:  # the job has put something else there
                 to_copy_again.add(number)
@@ -248,35 +255,35 @@ class ScriptFollower:
 
         With `tries`, trial passes first tell whether each newly written value is a note or a cache.
         """
-        outside = self._seen.changes()
-        writers: dict[Path, list[int]] = {path: [] for path in outside}
-        for number, contents in [*self._copies.items()]:
+        written_in_script = self._script_record.changes()
+        writers: dict[Path, list[int]] = {path: [] for path in written_in_script}
+        for number, contents in [*self._copy_records.items()]:
             changes = contents.changes()
             for path in filter(None, (self._path_in_script(contents, path) for path in changes)):
                 writers.setdefault(path, []).append(number)
             if changes:
                 self._note_copy_again(number)
         if not is_alone:
-            self._partial |= self._notes
+            self._partial_notes |= self._notes
         if not writers:
             return
         if tries and (new := {x: layers for x, layers in writers.items() if x not in self._notes | self._caches}):
             self._classify(new)
-        shown = False
+        has_updated_script = False
         for path in self._notes.intersection(writers):
             if not is_alone or len(writers[path]) > 1:
-                self._partial.add(path)
-            elif writers[path] and path not in self._partial and (slot := self._seen.slot(path)):
+                self._partial_notes.add(path)
+            elif writers[path] and path not in self._partial_notes and (slot := self._script_record.slot(path)):
                 _show(self._slots_in_copies(path)[writers[path][0]].read(), slot, is_buffer=path[-2] == "_buffers")
-                shown = True
-        if outside or shown:
-            self._seen = self.look()
+                has_updated_script = True
+        if written_in_script or has_updated_script:
+            self._script_record = self.look()
 
     def _path_in_script(self, contents: Contents, path: Path) -> Path | None:
         """Translate a path in a layer's copy into that in the script's objects; None if it has no original."""
         for origin, (_, start) in reversed(contents.modules.items()):
-            if path[: len(start)] == start and origin in self._seen.modules:
-                return (*self._seen.modules[origin][1], *path[len(start) :])
+            if path[: len(start)] == start and origin in self._script_record.modules:
+                return (*self._script_record.modules[origin][1], *path[len(start) :])
         return None
 
     def _classify(self, writers: Mapping[Path, Collection[int]]) -> None:
@@ -284,21 +291,23 @@ class ScriptFollower:
 
         `writers` has the layers that wrote each. Raises ConfigError if a layer reads what another one has written.
         """
-        read = set[Path]()
+        read_paths = set[Path]()
+        # The slots of each value: in the copies (False), and in the script's objects (True).
         slots = {(path, False): [*self._slots_in_copies(path).values()] for path in writers}
-        slots |= {(path, True): [*filter(None, [self._seen.slot(path)])] for path in writers}
+        slots |= {(path, True): [*filter(None, [self._script_record.slot(path)])] for path in writers}
         for segment in self._held.last_segments.values():
             readers = self._trials.readers(segment, slots)
             for number, (path, reads_script) in readers:
                 values = {id(slot.read()) for side in (False, True) for slot in slots[path, side]}
                 is_one_object = not writers[path] and len(values) == 1  # the script and all copies share it
+                # Unless the value is shared, a layer may read only what it has written into its own copy.
                 if not is_one_object and (bool(writers[path]) if reads_script else number not in writers[path]):
                     raise ConfigError("model", self._name_of_reader(number), passed_aside(path))
-                read.add(path)
-            if readers and self._step != self._trials.step:
+                read_paths.add(path)
+            if readers and self._step != self._trials.step:  # check the caches, unless this step's trials have
                 self._trials.try_pass(segment)
-        self._caches |= read
-        self._notes |= writers.keys() - read
+        self._caches |= read_paths
+        self._notes |= writers.keys() - read_paths
         self._digest = None
 
     def _name_of_reader(self, number: int) -> str:
@@ -318,13 +327,13 @@ class ScriptFollower:
             yield
         finally:
             self._is_revealed = False
-            for path in self._partial:
+            for path in self._partial_notes:
                 self._hide(path)
 
     def _hide(self, path: Path) -> None:
         """Replace a partial note in the script's module by an `Unknown`, so that reading it raises; hooks stay."""
         owner, rest = self._owner_of(path)
-        slot = self._seen.slot(path)
+        slot = self._script_record.slot(path)
         if slot is None or ":" in path[0] or rest[0] in OF_EVERY_MODULE - {"_buffers"}:
             return
         unknown = self._hidden[path][2] if path in self._hidden else Unknown(readable(path))
@@ -337,7 +346,7 @@ class ScriptFollower:
 
     def _describe(self, path: Path) -> str:
         """Return a digest of the script's value at a path, without those parts that are tracked separately."""
-        slot = self._seen.slot(path) if path[1:] else Slot(self._layers.given(), path[0])
+        slot = self._script_record.slot(path) if path[1:] else Slot(self._layers.given(), path[0])
         apart = self._changed.keys() | self._notes | self._caches
         return digest_of_text(_text_of(slot.read() if slot else MISSING, path, apart, DEPTH_MAX + 1))
 
@@ -349,13 +358,13 @@ class ScriptFollower:
         """Return a digest of the script's changes and of which state the layers keep; all workers need the same."""
         if self._digest is None:
             values = [(path, self._changed[path]) for path in self._compared()]
-            own = [sorted(paths) for paths in (self._notes, self._caches, self._tried, self._unread)]
+            own = [sorted(paths) for paths in (self._notes, self._caches, self._tried_notes, self._unread)]
             self._digest = int(digest_of_text(repr((values, own))), 16) >> 24  # so that no sum overflows
         return self._digest
 
     def is_agreed(self, total: int, num_workers: int) -> bool:
         """Return whether nothing is left to `agree` on, given the sum of all workers' digests."""
-        return num_workers == 1 or (total == num_workers * self.digest() and self._tried == self._notes)
+        return num_workers == 1 or (total == num_workers * self.digest() and self._tried_notes == self._notes)
 
     def agree(self, gather: Gather) -> None:
         """Merge all workers' records of changed values, notes and caches, and compare the values. Collective.
@@ -369,12 +378,12 @@ class ScriptFollower:
                 {tuple(x) for paths in part for x in paths} for part in zip(*by_worker, strict=True)
             )
             self._notes = notes - self._caches
-            self._partial |= self._notes
+            self._partial_notes |= self._notes
             # The script may have changed more since the passes, which counts for the next step.
             self._changed = dict.fromkeys(changed, "")
-            later_changes = self._at_end.changes().keys() - self._notes if not self._is_computing else set()
-            present = self.look()
-            self._at_end.restore(later_changes)
+            later_changes = self._after_passes.changes().keys() - self._notes if not self._is_computing else set()
+            latest = self.look()
+            self._after_passes.restore(later_changes)  # undone while the workers compare
             try:
                 self._changed |= {path: self._describe(path) for path in self._compared()}
                 compared = self._compared()
@@ -382,22 +391,23 @@ class ScriptFollower:
                 differing = {path for path, digests in zip(compared, values, strict=True) if len(set(digests)) > 1}
                 problem = self._first_problem(differing, changed_here)
             finally:
-                present.restore(later_changes)
+                latest.restore(later_changes)
             self._digest = None
             for subject, why in filter(None, gather(problem)):
                 raise ConfigError("model", subject, why)
             self._unread |= differing
-            self._tried = set(self._notes)
+            self._tried_notes = set(self._notes)
 
     def _first_problem(self, differing: set[Path], changed_here: set[Path]) -> tuple[str, str] | None:
         """Return the subject and reason of an error, if this worker's layers need a value that workers differ in."""
         for path in sorted(differing):
             # Hooks and modules can be tried only by a worker that has them.
             is_code = path[-1] in HOOKS and not self._slots_in_copies(path) and path in changed_here
+            # No trial can clear a difference in these, nor in modes, whole objects, a module's parts or the loss.
             if is_code or path == MODES or len(path) == 1 or self._owner_of(path)[1][0] in PARTS or path[0] == ":loss":
                 return readable(path), DIFFERS
-        paths = sorted(differing | (self._notes - self._tried))
-        slots = {x: [*filter(None, [self._seen.slot(x)]), *self._slots_in_copies(x).values()] for x in paths}
+        paths = sorted(differing | (self._notes - self._tried_notes))
+        slots = {x: [*filter(None, [self._script_record.slot(x)]), *self._slots_in_copies(x).values()] for x in paths}
         for segment in self._held.last_segments.values() if slots else ():
             for number, path in self._trials.readers(segment, slots):
                 return (

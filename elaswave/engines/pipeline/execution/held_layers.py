@@ -141,9 +141,9 @@ class HeldLayers:
         exact = {index: x.data for n in held for x, index in self.parameters[n] if index in self.float32_parameters}
         self._drop_layers(held)
         self._add_layers(held)
-        self.set_float32(exact)
+        self.set_float32(exact)  # the values that `weights` has only rounded
         if has_other_parts:
-            self.untried_layers.update(held)
+            self.untried_layers.update(held)  # new submodules or parameters need another trial pass
         if self.numbers:  # otherwise `hold` is under way, and `bind` follows
             self._unbind()
             self.bind()
@@ -163,7 +163,7 @@ class HeldLayers:
         if self.follower is not None:
             self.follower.forget(numbers)
         if numbers and self.weights.on_device is not None:
-            self.weights.on_device.hold({}, self.weights)
+            self.weights.on_device.hold({}, self.weights)  # drop its references to the parameters
             gc.collect()  # modules are parts of cycles of references
 
     def _add_layers(self, numbers: Sequence[int]) -> None:
@@ -187,7 +187,7 @@ class HeldLayers:
         prepare_layer(module, replace(self._options, name=name, sharder=layers.sharder(number), note_rows=note_rows))
         self.parameters[number] = layers.parameters_in(number, module)
         self._host_parameters[number] = self._in_compute_dtype(self.parameters[number])
-        if self.device != CPU:
+        if self.device != CPU:  # moving replaces the parameters, so they are listed again
             move_to_device(module, self.device)
             self.parameters[number] = layers.parameters_in(number, module)
             self._meters.memory.note(number, LayerPeaks(buffers=sum(buffer.nbytes for buffer in module.buffers())))
@@ -243,7 +243,7 @@ class HeldLayers:
             if values is not None:
                 parameter.data = values
         self.weights.has_new_memory = False
-        if not self.layers.script_modules.modules:
+        if not self.layers.script_modules.modules:  # the script has no modules of its own that could show them
             return
         if self._shown_to_script is not self.numbers:  # `hold` makes a new tuple whenever it changes anything
             self.script_parameters.follow(self._host_parameters)

@@ -33,7 +33,7 @@ class LayerTimer:
         self._layer_seconds = [[0.0] * num_layers for _ in range(PASSES)]
         self._timestamps: list[tuple[int, float]] = []  # layer, and the time at which the present pass finished it
         self._timed_segments: set[int] = set()  # first layers of the runs that this step has timed layer by layer
-        self._is_on = False
+        self._is_step_timed = False
         self._new_messages: list[tuple[int, float]] = []  # nanoseconds and work of this step's messages
         self._messages_ns = 0.0
         self._messages_work = 0.0
@@ -46,11 +46,11 @@ class LayerTimer:
         self._new_messages.clear()
         self._timestamps.clear()
         self._timed_segments.clear()
-        self._is_on = is_whole_step
+        self._is_step_timed = is_whole_step
 
     def should_time_layers(self, start: int) -> bool:
         """Return whether to time each layer from `start` on: in one micro-batch per step, as that needs hooks."""
-        return self._is_on and start not in self._timed_segments
+        return self._is_step_timed and start not in self._timed_segments
 
     def note_layer(self, layer: int, output: torch.Tensor | None) -> None:
         """Record when a layer's forward ended, and have the arrival of its output's gradient recorded, too."""
@@ -68,15 +68,15 @@ class LayerTimer:
             self._timestamps.append((IDLE, self.now()))
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
-        """Record the time since `began` for a pass through the layers [start, stop) that has just ended.
+        """Record a pass that has just ended. `start` and `stop` are its range of layers, and `began` is from `now`.
 
-        `kind` is FORWARD, INPUT or WEIGHTS, and `work` the size of the micro-batch; see `MicroBatches.work`.
+        `kind` is FORWARD, INPUT or WEIGHTS, and `work` the micro-batch's size: by default its number of samples.
         """
-        if not self._is_on:
+        if not self._is_step_timed:
             return
         ended = self.now()
         self._new_passes.append(((kind, start, stop), ended - began, work))
-        if self._timestamps:
+        if self._timestamps:  # this pass was timed layer by layer
             self._split_by_layer(kind, start, stop, began, ended)
         if kind == FORWARD:
             self._timed_segments.add(start)
@@ -91,7 +91,7 @@ class LayerTimer:
 
     def note_message(self, sent_ns: int, work: float) -> None:
         """Record how long a message took that this worker was waiting for; `sent_ns` is the sender's wall time."""
-        if self._is_on:
+        if self._is_step_timed:
             self._new_messages.append((self.wall_ns() - sent_ns, work))
 
     def _split_by_layer(self, kind: int, start: int, stop: int, began: float, ended: float) -> None:
@@ -143,13 +143,13 @@ class LayerTimer:
         rows = [[0.0] * LAYER_WORDS for _ in range(num_rows)]
         for (kind, start, stop), (seconds, work) in self._sums.items():
             shares = self._layer_seconds[kind][start:stop]
-            if not all(share > 0 for share in shares):
+            if not all(share > 0 for share in shares):  # some layer has no time of its own
                 shares = list(costs[start:stop])
             total = sum(shares)
             for layer, share in zip(range(start, stop), shares, strict=True):
                 if layer in position:
                     rows[position[layer]][kind] += seconds * share / total * 1e9 / slowdown
-                    rows[position[layer]][PASSES] += work if kind == FORWARD else 0
+                    rows[position[layer]][PASSES] += work if kind == FORWARD else 0  # once per micro-batch
         self._sums.clear()
         return [round(value) for row in rows for value in row]
 
@@ -173,11 +173,11 @@ class DeviceLayerTimer(LayerTimer):
         self.now = self._record_event  # in place of the host's clock, as the host runs ahead of the device
         self._events: list[torch.Event] = []  # this step's timing events; a "time" is an index into these
         self._passes: list[_TimedPass] = []  # passes whose events `commit` will turn into seconds
-        self._skipped = set[int]()  # events whose time since the one before doesn't count
+        self._left_out = set[int]()  # events whose time since the one before doesn't count
 
     def _record_event(self) -> float:
         """Record a timing event on the device, and return its index, which stands for the time until `commit`."""
-        if not self._is_on:
+        if not self._is_step_timed:
             return 0.0
         self._events.append(torch.Event(self._device, enable_timing=True))
         self._events[-1].record()
@@ -187,26 +187,29 @@ class DeviceLayerTimer(LayerTimer):
         super().begin(is_whole_step=is_whole_step)
         self._events = []
         self._passes = []
-        self._skipped.clear()
+        self._left_out.clear()
 
     def skip_since(self, began: float) -> None:
         """Leave the time between the event `began` and now out of all measurements."""
-        self._skipped.update(range(int(began) + 1, int(self.now()) + 1))
+        self._left_out.update(range(int(began) + 1, int(self.now()) + 1))
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
-        """Record a pass as `LayerTimer.note_pass` does, but by device events, which `commit` turns into seconds."""
-        if not self._is_on:
+        """Keep a pass through the layers [start, stop) that has just been queued, until `commit` can read its seconds.
+
+        `began` is the index of its first event, and `work` the micro-batch's size: by default its number of samples.
+        """
+        if not self._is_step_timed:
             return
         self._passes.append(_TimedPass((kind, start, stop), int(began), int(self.now()), work, self._timestamps.copy()))
         self._timestamps.clear()
-        if kind == FORWARD:
+        if kind == FORWARD:  # only the step's first micro-batch is timed layer by layer
             self._timed_segments.add(start)
 
     def commit(self) -> None:
         """Convert the step's events to seconds, and add them to the sums. The device must have finished the step."""
         times = [self._events[0].elapsed_time(event) / 1e3 for event in self._events]
-        if self._skipped:
-            gaps = [(end - start) * (n not in self._skipped) for n, (start, end) in enumerate(pairwise(times), 1)]
+        if self._left_out:  # close the gaps that `skip_since` has marked
+            gaps = [(end - start) * (n not in self._left_out) for n, (start, end) in enumerate(pairwise(times), 1)]
             times = [*accumulate(gaps, initial=0.0)]
         for timed_pass in self._passes:
             began = times[timed_pass.began]

@@ -25,28 +25,28 @@ class MemoryMeter:
         self.is_on = False
         self.layers = defaultdict[int, LayerPeaks](LayerPeaks)
         self._warm = set[int]()  # layers past their first passes, in which libraries allocate their workspaces
-        self._now = self._peak = 0  # at the last reading
+        self._bytes_in_use = self._peak = 0  # at the last reading
         self._before_passes: int | None = None
-        self._most = 0  # in this step's passes
+        self._peak_in_passes = 0  # in this step's passes
 
     def begin(self, *, is_on: bool) -> None:
         """Start a step, and say whether its memory is measured; on a CPU it never is."""
         self.is_on = is_on and self._device != CPU
         self._before_passes = None
-        self._most = 0
+        self._peak_in_passes = 0
 
     def skip(self) -> int:
         """Take a reading that no layer is charged for, and return the peak bytes in use since the last one."""
-        before, peak_before = self._now, self._peak
-        self._now, self._peak = allocated_memory(self._device)
-        return max(before, self._now) if self._peak == peak_before else self._peak
+        before, peak_before = self._bytes_in_use, self._peak
+        self._bytes_in_use, self._peak = allocated_memory(self._device)
+        return max(before, self._bytes_in_use) if self._peak == peak_before else self._peak
 
     def note_pause(self) -> None:
         """Take a reading between two passes; the first one is the baseline for the step's passes."""
         most = self.skip()
         if self._before_passes is None:
-            self._before_passes = most = self._now
-        self._most = max(self._most, most)
+            self._before_passes = most = self._bytes_in_use
+        self._peak_in_passes = max(self._peak_in_passes, most)
 
     def note_forward(self, layer: int, output: torch.Tensor | None = None) -> None:
         """Record the bytes that a layer's forward has saved; a hook on `output` measures the next layer's backward."""
@@ -65,19 +65,19 @@ class MemoryMeter:
 
     def _note_scratch(self, layer: int) -> int:
         """Record what a layer's pass has needed only while it ran, and return by how much it has changed the memory."""
-        before = self._now
+        before = self._bytes_in_use
         most = self.skip()
-        self._most = max(self._most, most)
-        self.note(layer, LayerPeaks(scratch=most - max(before, self._now)))
-        return self._now - before
+        self._peak_in_passes = max(self._peak_in_passes, most)
+        self.note(layer, LayerPeaks(scratch=most - max(before, self._bytes_in_use)))
+        return self._bytes_in_use - before
 
     def note(self, layer: int, peaks: LayerPeaks) -> None:
         self.layers[layer] = self.layers[layer].merged(peaks)
 
     def end_step(self) -> tuple[int, int, int]:
         """Return the bytes in use after the update, and the most that the passes and the update were seen to add."""
-        if self._before_passes is None:  # an idle worker
+        if self._before_passes is None:  # an idle worker, which has taken no reading in this step
             self.skip()
-        in_passes = self._most - max(self._before_passes or 0, self._now)
+        in_passes = self._peak_in_passes - max(self._before_passes or 0, self._bytes_in_use)
         most = self.skip()
-        return self._now, in_passes, most - self._now
+        return self._bytes_in_use, in_passes, most - self._bytes_in_use

@@ -48,10 +48,10 @@ class Trials:
         held = self._held
         (step, _), start, stop, *_ = segment
         if held.follower is not None:
-            held.last_segments[start, stop] = segment
+            held.last_segments[start, stop] = segment  # for the follower's own trials
         self.try_buffers(segment)
-        is_untried = step == self.step and (start, stop) not in self._tried_segments
-        if (is_untried and self._layers.has_foreign_code) or not held.untried_layers.isdisjoint(range(start, stop)):
+        is_trial_due = step == self.step and (start, stop) not in self._tried_segments
+        if (is_trial_due and self._layers.has_foreign_code) or not held.untried_layers.isdisjoint(range(start, stop)):
             self.try_pass(segment)
         for number in range(start, stop):
             held.watches[number].begin()
@@ -90,7 +90,7 @@ class Trials:
                 if number in untried:
                     module = held.modules[number]
                     cast_where_needed(module, held.weights.dtype, partial(outputs, number, x))
-                    held.watches[number] = ChangeWatch(self._layers.names[number], module)
+                    held.watches[number] = ChangeWatch(self._layers.names[number], module)  # a cast replaces buffers
                     if held.follower is not None:
                         held.follower.note_copy(number, module)
                 x = call(number, x)
@@ -114,12 +114,12 @@ class Trials:
     def readers(self, segment: Segment, slots: Mapping[Any, Sequence[Slot]]) -> list[tuple[int, Any]]:
         """Return (layer, key) for each layer of a segment whose output depends on the values in `slots[key]`."""
         found = []
-        outside = self._script_objects()
+        script_objects = self._script_objects()
         with self._trial_layers(segment) as layers:
-            for offset, (x, contents) in enumerate(with_inputs(layers, segment.enter()[0], outside)):
-                reads = partial(depends_on, layers[offset], x, contents=[contents, outside])
-                if reads([*chain.from_iterable(slots.values())]):
-                    found += [(segment.start + offset, key) for key, some in slots.items() if reads(some)]
+            for offset, (x, contents) in enumerate(with_inputs(layers, segment.enter()[0], script_objects)):
+                reads = partial(depends_on, layers[offset], x, contents=[contents, script_objects])
+                if reads([*chain.from_iterable(slots.values())]):  # all at once first, as most layers read none
+                    found += [(segment.start + offset, key) for key, its_slots in slots.items() if reads(its_slots)]
         return found
 
     def uncounted(self, numbers: Iterable[int]) -> AbstractContextManager[None]:

@@ -94,8 +94,8 @@ class ModelHandle:
         """
         member = engine.member
         training = engine.member.config.training
-        self._given = model
-        if is_of_transformers(model):
+        self._given_model = model
+        if is_of_transformers(model):  # a Hugging Face model is cut into layers here
             model = LoadedLM(model, checks_loss=loss is None)
             collate = token_collator(model, dataset, collate)
         _fit_to_run(as_pipeline_model(model), member)
@@ -111,9 +111,9 @@ class ModelHandle:
             self.parts.layers.whole.weights_seed = self.script_seed
         self.hands_back = True
         self.watch: WeightWatch | None = None
-        self._final: tuple[int, list[torch.Tensor]] | None = None  # the last step, and all weights after it
+        self._final_weights: tuple[int, list[torch.Tensor]] | None = None  # the last step, and all weights after it
         self._evaluation_model: EvaluationModel | None = None
-        self._evaluated: Contents | None = None  # what that model was copied from
+        self._evaluation_source: Contents | None = None  # what that model was copied from
         self._is_dismissed = False
         self._evaluation: Evaluation | None = None
         self.stand_ins = GradientStandIns()
@@ -150,11 +150,11 @@ class ModelHandle:
         """
         engine = self._engine
         member = engine.member
-        step = engine.open_step
+        open_step = engine.open_step
         if member.body.is_repeating:  # the step is committed already; only the script's code runs again
             return 0.0
-        if tuple(micro_batches) != step.micro_batches:
-            raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {step.micro_batches}")
+        if tuple(micro_batches) != open_step.micro_batches:
+            raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {open_step.micro_batches}")
         is_called_by_script = self.watch is not None and self.watch.is_running
         with self.paused():
             self.stand_ins.withdraw()
@@ -162,10 +162,10 @@ class ModelHandle:
                 self.parts.layers.script_modules.forget_initial()
             self.parts.held.script_parameters.share_hooks()
             if self.watch is not None and is_called_by_script:
-                self.watch.give_to_layers()
+                self.watch.give_to_layers()  # what the script has written into weights takes effect now
             self.parts.stage.drop_passes()
             if self._evaluation is not None and self._evaluation.run_if_due():
-                step.begin()  # restart the step's timer after the evaluation
+                open_step.begin()  # restart the step's timer after the evaluation
             engine.compute()
             self.stand_ins.show([*self.parts.held.script_parameters.parameters(), *self.parts.loss.own_parameters()])
             if self._evaluation_model is not None:
@@ -190,12 +190,12 @@ class ModelHandle:
         parts = self.parts
         values = self._all_weights()
         if self.watch is not None:
-            values = self.watch.final(values)
+            values = self.watch.final(values)  # with what the script has written since the last step
         if parts.layers.script_modules.modules:
             parts.held.hand_back(values.__getitem__)
         for parameter, index in parts.held.script_parameters.indexed():
             values[index] = parameter  # another tensor would count as one that the script keeps, in a later training
-        self._final = self._engine.member.step, values
+        self._final_weights = self._engine.member.step, values
         if self._evaluation_model is not None:
             self._evaluation_model.bind(self._value_lookup())
 
@@ -249,13 +249,13 @@ class ModelHandle:
         layers = parts.layers.whole
         parameters = layers.parameter_table.parameters
         if self.watch is not None and self.watch.is_running:
-            return self.watch.values
-        if (final := self._final) is not None and final[0] == step:
+            return self.watch.values  # in the script's loop, weights are fetched when they are used
+        if (final := self._final_weights) is not None and final[0] == step:
             return lambda index: final[1][index].detach()
         if parts.held.has_all_weights(step):
             return lambda index: cast(torch.Tensor, parts.weights.parameter(index))
         if self._engine.state.has_layout:
-            raise ConfigError("model", f"step {step}", ELSEWHERE)
+            raise ConfigError("model", f"step {step}", ELSEWHERE)  # the weights are spread over the shards
         # The training hasn't begun, so these are the initial weights.
         flat = torch.cat([layers.initial_values(unit) for unit in range(len(layers.parameter_table.layers_by_unit))])
         return lambda index: flat[parameters[index].start : parameters[index].stop].view(parameters[index].shape)
@@ -297,23 +297,23 @@ class ModelHandle:
     def _bound_evaluation_model(self) -> EvaluationModel:
         """Return a copy of all layers for evaluation, built at first use, with the weights of the last step."""
         values = self._value_lookup()
-        if self._evaluation_model is None or self._evaluated is None or self._evaluated.changes():
+        if self._evaluation_model is None or self._evaluation_source is None or self._evaluation_source.changes():
             with self.paused():
-                self._evaluated = Contents(self.parts.layers.given())
+                self._evaluation_source = Contents(self.parts.layers.given())
                 model = EvaluationModel(self.parts.layers.whole, self.parts.held.script_parameters.__contains__)
                 self._evaluation_model = model
                 if self.watch is not None:
                     self.watch.watch_handle(model.own_parameters)
         if self.watch is None or not self.watch.is_running:  # or else its parameters get their values when used
             self._evaluation_model.bind(values)
-        if self.stand_ins.are_shown:
+        if self.stand_ins.are_shown:  # between `forward_backward` and the optimizer's step
             self.stand_ins.show(self._evaluation_model.parameters.values())
         return self._evaluation_model
 
     def train(self, mode: bool = True) -> Self:
         """Set the mode in which steps compute, as a module's `train` does; a call of this handle always evaluates."""
-        if isinstance(self._given, nn.Module):
-            self._given.train(mode)
+        if isinstance(self._given_model, nn.Module):
+            self._given_model.train(mode)
         self.parts.layers.train(mode)
         return self
 

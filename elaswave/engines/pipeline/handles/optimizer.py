@@ -75,9 +75,10 @@ class OptimizerHandle:
         is_configured = isinstance(make, ConfiguredOptimizer)
         if not is_configured:
             adopt_script_optimizer(engine.member)
-        takes_rates = is_configured or not schedule or any(its_schedule is None for _, its_schedule in given)
+        uses_configured_rates = is_configured or not schedule or any(its_schedule is None for _, its_schedule in given)
+        # Find which parts of the config this job reads; a script's own optimizer, groups or schedule replace them.
         has_part = {Reader.PIPELINE: True, Reader.OPTIMIZER: is_configured, Reader.GROUPS: groups is None and not given}
-        has_part |= dict.fromkeys(config.optimizer.rate_readers, takes_rates)
+        has_part |= dict.fromkeys(config.optimizer.rate_readers, uses_configured_rates)
         engine.readers = frozenset(reader for reader, is_there in has_part.items() if is_there)
         if given and groups is not None:
             raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
@@ -94,8 +95,8 @@ class OptimizerHandle:
         tiny = tiny_optimizer(self.rule.make, self.rule.groups)
         options = {(name, text_of(value)) for group in self.rule.groups.options for name, value in group.items()}
         options |= {(name, text_of(value)) for name, value in tiny.defaults.items()}
-        same = [name for name, value in config.optimizer if (name, text_of(value)) in options]
-        note_as_read(config.optimizer, only=same)  # a script's optimizer has these values anyway
+        matching_settings = [name for name, value in config.optimizer if (name, text_of(value)) in options]
+        note_as_read(config.optimizer, only=matching_settings)  # a script's optimizer has these values anyway
         # An optimizer such as EWC says by `measures` in which steps it needs squared per-sample gradients.
         self.measures: Callable[[int], bool] | None = getattr(tiny, "measures", None)
         if self.measures is not None:
@@ -119,7 +120,7 @@ class OptimizerHandle:
         options_for = partial(self._options, schedule=schedule or schedule_for_script_optimizer(member.config))
         try:
             elementwise, state_schema = schema.discover_unfused(make, groups.options)
-        except NotElastic:
+        except NotElastic:  # the optimizer is not elementwise, and needs whole weights
             elementwise, state_schema = make, None
         if elementwise is not make and member.starts_as_main:  # a fused optimizer was replaced
             log.info("the optimizer runs with fused=False, as fused kernels round by an element's place in its shard")
@@ -148,6 +149,7 @@ class OptimizerHandle:
         self.schedules.append(scheduled)
         if not (training.train_tokens and getattr(schedule, "func", None) is WarmupCosine):
             return scheduled.at
+        # With a length in tokens, the built-in schedule advances by tokens in place of steps.
         at_tokens = lru_cache(STEPS_KEPT)(scheduled.at)
         return lambda step: at_tokens(
             max(1, min(self.model.batches.sample_schedule.tokens_after(step), training.train_tokens))
@@ -176,7 +178,7 @@ class OptimizerHandle:
         for step in sorted({min(step, steps) for step in COMPARED_STEPS}):
             for index, options in enumerate(self.rule.options(step)):
                 for name, value in options.items():
-                    if name == "lr" or text_of(value) != text_of(first_options[index].get(name)):
+                    if name == "lr" or text_of(value) != text_of(first_options[index].get(name)):  # others if scheduled
                         texts[f"optimizer.steps.{step}.groups.{index}.{name}"] = text_of(value)
         return texts
 

@@ -96,7 +96,7 @@ class ScriptOptimizers:
             {names[each]: place for place, each in enumerate(group["params"]) if each in names}
             for group in optimizer.param_groups
         ]
-        numbers = {name: number for number, of_group in enumerate(places) for name in of_group}
+        numbers = {name: number for number, of_group in enumerate(places) for name in of_group}  # by name, its group
         stored = self._engine.parts.layers.parameter_table.parameters  # with groups of workers, these are weight shards
         # A frozen weight is in its group, as it may be unfrozen; it is not among those that identify the group.
         trained = {name: numbers[name] for each, name in names.items() if each.requires_grad} or numbers
@@ -106,13 +106,13 @@ class ScriptOptimizers:
             attributes={name: {PLACE: places[number][name]} for name, number in numbers.items()},
         )
         imitator = Imitator(optimizer, [[*of_group.values()] for of_group in places])
-        whole = imitator.whole_groups()
+        whole = imitator.whole_groups()  # the groups whose steps need whole matrices
         scheduler = schedule if is_scheduler(schedule) else None
         schedule = schedule if scheduler is None else scheduler_copier(scheduler, optimizer)
         num_schedules = len(self._schedules)
         rule = self._find_rule(imitator, groups, schedule, whole if whole or is_one_of_several else None)
         imitator.check_unsharded_steps(rule.groups.whole)
-        planned = self._schedules[-1] if len(self._schedules) > num_schedules else None
+        planned = self._schedules[-1] if len(self._schedules) > num_schedules else None  # if `_find_rule` has added one
         self._options.append(ScriptOptions(optimizer, rule, planned, scheduler, imitator))
         return replace(rule, options=self._options[-1].at)
 

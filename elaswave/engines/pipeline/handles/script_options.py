@@ -73,15 +73,15 @@ class ScriptOptions:
         self._rule = rule
         self._schedule = schedule
         self.scheduler = scheduler
-        self._first = options_of(optimizer)
-        self._sizes = [len(group["params"]) for group in optimizer.param_groups]
+        self._initial = options_of(optimizer)  # each group's options at `job.shard`
+        self._group_sizes = [len(group["params"]) for group in optimizer.param_groups]
         self._groups = list[dict[str, Any]]()  # with which the training has begun
         self._tried_kinds = {self._kinds()}
-        self._made_with = tuple(frozendict({name: text_of(group[name]) for name in group}) for group in self._first)
+        self._made_with = tuple(frozendict({name: text_of(group[name]) for name in group}) for group in self._initial)
         self._machine_options = [
             {name: plan[name] for name in plan.keys() & MACHINE_OPTIONS} for plan in rule.options(1)
         ]
-        self._taken = dict[int, Options]()  # by step
+        self._options_by_step = dict[int, Options]()  # as `take` has recorded them
         self._undone = list[tuple[int, str, Any]]()  # options that a resume has changed and its checkpoint set back
         self._counters = list[str]()  # names of the numbers that change when the scheduler is stepped
         if schedule is not None and scheduler is not None:
@@ -107,24 +107,24 @@ class ScriptOptions:
         With `was_cut`, a failure may have ended the last body early, and that isn't repeated.
         """
         record = self.record
-        if record.step == step:
+        if record.step == step:  # a repeated attempt
             return False
-        self._taken.pop(step, None)  # a recovery has gone back
+        self._options_by_step.pop(step, None)  # a recovery has gone back
         self._check_groups()
-        is_stale = record.step != step - 1
+        is_stale = record.step != step - 1  # as in a new worker, or after a recovery has gone back
         if self._schedule is not None:
             has_other_plan = not is_stale and record.plan and record.plan != self._plan_of(record.step)
             if self.scheduler is None:
                 self._check_scheduled_rates()
             if is_stale or has_other_plan or self.scheduler is None:
                 self._follow_plan(step)
-                record.made_with = None
-            elif record.step:
+                record.made_with = None  # the plan has set the options, so there is nothing to compare below
+            elif record.step:  # before the first step, the scheduler is where it belongs
                 self._step_scheduler(was_cut=was_cut)
             record.position = self._position()
             plan = self._plan_of(step)
             record.plan = plan if _rates(self.optimizer.param_groups) == plan[1] else None
-        if record.made_with not in (None, self._made_with):
+        if record.made_with not in (None, self._made_with):  # the record is from an optimizer with other options
             self._undone = [*self._undone_changes(record.made_with)]
         record.step, record.made_with = step, self._made_with
         return is_stale
@@ -149,8 +149,8 @@ class ScriptOptions:
         """Step the script's scheduler, unless the script does so itself, as its first step shows."""
         record = self.record
         assert self.scheduler is not None
-        has_moved = self._position() != record.position
-        if record.stepped_by is None and (has_moved or not was_cut):
+        has_moved = self._position() != record.position  # the script has stepped it since `prepare`
+        if record.stepped_by is None and (has_moved or not was_cut):  # a cut body proves nothing if it hasn't moved
             record.stepped_by = SCRIPT if has_moved else JOB
         if has_moved and record.stepped_by == JOB:
             raise ConfigError("schedule", type(self.scheduler).__name__, STEPPED_TWICE)
@@ -168,7 +168,7 @@ class ScriptOptions:
         """Set the script's scheduler, and the options that it changes, to what the schedule has for `step`."""
         plans = self._rule.options(step)
         earlier = self._rule.options(self.record.step) if self.record.step == step - 1 > 0 else plans
-        for group, first, plan, before in zip(self.optimizer.param_groups, self._first, plans, earlier, strict=False):
+        for group, first, plan, before in zip(self.optimizer.param_groups, self._initial, plans, earlier, strict=False):
             changed = {"lr", *_changed(first, plan), *_changed(before, plan)}.difference(MACHINE_OPTIONS)
             group.update((name, copy.deepcopy(plan[name])) for name in plan if name in changed)
         if self._schedule is not None and self.scheduler is not None:
@@ -177,7 +177,7 @@ class ScriptOptions:
     def _undone_changes(self, made_with: tuple[Mapping[str, str], ...]) -> Iterator[tuple[int, str, Any]]:
         """Yield (group, name, value) for each option that a resumed script has changed and the checkpoint set back."""
         for number, (group, earlier) in enumerate(zip(self.optimizer.param_groups, made_with, strict=False)):
-            for name in _changed(self._first[number], group):
+            for name in _changed(self._initial[number], group):
                 if earlier.get(name) != self._made_with[number].get(name):
                     yield number, name, copy.deepcopy(group[name])
 
@@ -194,11 +194,11 @@ class ScriptOptions:
         if (kinds := self._kinds()) not in self._tried_kinds:
             self._try_out(options)
             self._tried_kinds.add(kinds)
-        self._taken[step] = options
-        self._taken.pop(step - STEPS_KEPT, None)
+        self._options_by_step[step] = options
+        self._options_by_step.pop(step - STEPS_KEPT, None)
         changes = [
             {name: group[name] for name in _changed(first, group) if name in first and name not in MACHINE_OPTIONS}
-            for first, group in zip(self._first, options, strict=True)
+            for first, group in zip(self._initial, options, strict=True)
         ]
         self.record.last_step = step
         if (rates := _rates(options)) != self.record.last_rates:  # a new object would cost each scan of the variables
@@ -217,13 +217,13 @@ class ScriptOptions:
                     f"the checkpoint has {text_of(value)} here, which would undo that change. Make it in the loop, in "
                     f"optimizer.param_groups. To go on all the same: {Command.of_this_job().allowing('optimizer')}"
                 )
-                raise ConfigError(f"param_groups.{number}.{name}", self._first[number].get(name), why)
+                raise ConfigError(f"param_groups.{number}.{name}", self._initial[number].get(name), why)
 
     def _check_groups(self) -> None:
         """Raise ConfigError if a group or a parameter was added or removed, or a group replaced in the training."""
         groups = self.optimizer.param_groups
         self._groups = self._groups or [*groups]  # loading a state before the training replaces them
-        if [len(group["params"]) for group in groups] != self._sizes or any(
+        if [len(group["params"]) for group in groups] != self._group_sizes or any(
             map(is_not, groups, self._groups, strict=True)
         ):
             raise ConfigError("param_groups", len(groups), OTHER_GROUPS)
@@ -231,7 +231,7 @@ class ScriptOptions:
     def _kinds(self) -> tuple[object, ...]:
         """Return the `_kind_of` each option and attribute; a new combination may make the optimizer step otherwise."""
         attributes = attributes_of(self.optimizer) if self._imitator else {}
-        groups = zip(self.optimizer.param_groups, self._first, strict=False)
+        groups = zip(self.optimizer.param_groups, self._initial, strict=False)
         return *map(_kind_of, attributes.values()), *(
             _kind_of(own.get(name)) for own, first in groups for name in first
         )
@@ -261,8 +261,8 @@ class ScriptOptions:
         """Return a step's options: as `take` recorded them, or else the script's present ones, or the schedule's."""
         record = self.record
         last_step, last_rates = record.last_step, record.last_rates
-        if step in self._taken:
-            return self._taken[step]
+        if step in self._options_by_step:
+            return self._options_by_step[step]
         if step == last_step > 0:  # another process has made it
             return tuple({**group, "lr": rate} for group, rate in zip(self._present(), last_rates, strict=True))
         if step < last_step and record.has_left_plan:

@@ -66,9 +66,9 @@ class ScriptState:
         layers = engine.parts.layers
         self._indices = {weight.name: index for index, weight in enumerate(layers.whole.parameter_table.parameters)}
         self._weight_shards = grouped((weight.name, weight) for weight in layers.parameter_table.parameters)
-        self._kept = state_names(rule)
+        self._kept_names = state_names(rule)  # by group, the names in a parameter's state
         self._views = list[StateView]()
-        self._given = dict[Any, State]()  # what the optimizers had when the loop began, until a step is committed
+        self._initial = dict[Any, State]()  # what the optimizers had when the loop began, until a step is committed
         self._hooks = list[RemovableHandle]()
         self._real_groups = list[dict[str, Any]]()
         self._read = dict[Any, tuple[State, object]]()  # by parameter: its state after `_step`, and a digest of that
@@ -89,7 +89,7 @@ class ScriptState:
 
     def put_into(self, shard: ShardedOptimizer) -> None:
         """Give a new job's shard the state that the optimizers have, if any. Collective."""
-        states = {name: self._given[key] for key, name in self._names.items() if self._given.get(key)}
+        states = {name: self._initial[key] for key, name in self._names.items() if self._initial.get(key)}
         digests = gather_json(self._engine.member.world(), hash_of([*map(_digest, states.values())]))
         if len(set(digests)) > 1:
             raise ConfigError("optimizer", "state", "differs between the workers; load the same one on each of them")
@@ -101,7 +101,7 @@ class ScriptState:
         for name in self._names.values():
             _, group, kinds = self._place_of(name)
             state = states.get(name, {})
-            counts = self._rule.schemas_by_index.get(group, self._rule.schema).scalars
+            counts = self._rule.schemas_by_index.get(group, self._rule.schema).scalars  # the dtype of each counter
             own = {key: _number(state[key], dtype) for key, dtype in counts.items() if key in state}
             if unknown := [key for key in state.keys() - kinds - counts.keys() if state[key] is not None]:
                 raise ConfigError("optimizer", f"state {unknown[0]!r} of {name}", "its steps keep no such state")
@@ -120,8 +120,8 @@ class ScriptState:
 
     def begin(self) -> None:
         """Replace each optimizer's `state` by a `StateView`, and hook its step and loading, when the loop begins."""
-        for optimizer in () if self._views else self._optimizers:
-            self._given |= optimizer.state.items()
+        for optimizer in () if self._views else self._optimizers:  # only the first call has an effect
+            self._initial |= optimizer.state.items()
             keys = [key for group in optimizer.param_groups for key in group["params"] if key in self._names]
             self._views.append(StateView(self, keys))
             vars(optimizer)["state"] = self._views[-1]
@@ -133,7 +133,7 @@ class ScriptState:
 
     def finish(self) -> None:
         """Let the script use its optimizers as plain ones; their state is still gathered only if it is read."""
-        self._given = {}
+        self._initial = {}
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -152,7 +152,7 @@ class ScriptState:
             refuse_write()
         self._read = {}
         if self._engine.member.has_committed_step:
-            self._given = {}
+            self._initial = {}
 
     def _before_own_step(self, optimizer: Optimizer, *_: object) -> None:
         """Make the script's own `optimizer.step()` a no-op by hiding the parameters; refuse real gradients."""
@@ -177,8 +177,8 @@ class ScriptState:
     def read(self, keys: Sequence[Any]) -> dict[Any, State]:
         """Return the state of these parameters after the last step; it is empty for one that was never stepped."""
         member = self._engine.member
-        if not self._engine.state.has_layout and member.step == 0:
-            return {key: self._given.setdefault(key, {}) for key in keys}
+        if not self._engine.state.has_layout and member.step == 0:  # the training hasn't begun
+            return {key: self._initial.setdefault(key, {}) for key in keys}
         if self._step != member.step:
             self._read, self._step = {}, member.step
         if lacking := [key for key in keys if key not in self._read]:
@@ -190,21 +190,23 @@ class ScriptState:
         """Fetch the state of one parameter, or of all, from the shards."""
         member = self._engine.member
         rule = self._rule
-        only = self._indices[self._names[keys[0]]] if len(keys) == 1 else None
+        single_index = self._indices[self._names[keys[0]]] if len(keys) == 1 else None
         kinds = [kind for kind in rule.schema.kinds if kind != MASTER]
-        tensors = member.body.gather(kinds, only) if kinds else {}
+        tensors = member.body.gather(kinds, single_index) if kinds else {}
         self._engine.migration.await_shard()
         cohorts, _ = Stepper(rule, ()).cohorts(self._engine.shards.optimizer.state(member.step).scalars, ())
         for key in (key for key in keys if key not in self._read):
             span, group, stored_as = self._place_of(self._names[key])
             scalars = next((cohort.scalars for cohort in cohorts if intersect(cohort.ranges, [span])), {FRESH: True})
             state = State()
-            if not scalars[FRESH]:
+            if not scalars[FRESH]:  # a weight that was never stepped has no state
                 for name, dtype in rule.schemas_by_index.get(group, rule.schema).scalars.items():
                     if (stored := f"{group}.{name}") in scalars:
                         state[name] = scalars[stored] if dtype is None else torch.tensor(scalars[stored], dtype=dtype)
-                index = 0 if only is not None else self._indices[self._names[key]]
-                state |= {name: tensors[kind][index] for name, kind in stored_as.items() if name in self._kept[group]}
+                index = 0 if single_index is not None else self._indices[self._names[key]]
+                state |= {
+                    name: tensors[kind][index] for name, kind in stored_as.items() if name in self._kept_names[group]
+                }
             self._read[key] = state, _digest(state)
 
 

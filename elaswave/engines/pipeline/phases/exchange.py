@@ -108,7 +108,7 @@ class Exchange:
 
     def partners_in(self, group: Group) -> list[int]:
         """Return the ranks of a group with which this worker exchanges activations, updates or whole weights."""
-        if group.members != self._member.world().members:
+        if group.members != self._member.world().members:  # these travel only in the group of all members
             return []
         pairs = self._planner.present_plan.routes()
         # The rest of an interrupted step may take other routes.
@@ -116,7 +116,7 @@ class Exchange:
         if self._sends_updates():
             rounds = self._state.shards.snapshots.hops(self._planner.present_plan.domains)
             pairs |= {(hop.sender, hop.receiver) for hops in rounds for hop in hops}
-        if self._state.shards.optimizer.rule.wholes:
+        if self._state.shards.optimizer.rule.wholes:  # the optimizer needs whole matrices, as Muon does
             pairs |= self.unsharded_steps().routes()
         return sorted({member for pair in pairs if group.rank in pair for member in pair} - {group.rank})
 

@@ -38,15 +38,15 @@ def gather_weights(
     }
     weights.begin_version(complete_on_host)
     held.bind()  # frees the old weights before the new ones are allocated
-    work = partial(_gather_buckets, member, held, shards, buckets, version, set(complete_on_host))
+    gather_all = partial(_gather_buckets, member, held, shards, buckets, version, set(complete_on_host))
     collective_backend = member.collective_backend
     on_device = (
-        collective_backend.carry_on(member.world(), held.device, work)
+        collective_backend.carry_on(member.world(), held.device, gather_all)
         if collective_backend.is_on
-        else work(lambda group: group)
+        else gather_all(lambda group: group)
     )
     for key, gathered in on_device.items():
-        if key in complete_on_host:
+        if key in complete_on_host:  # the optimizer's own copy to the host brings these weights
             assert isinstance(shards.optimizer, DeviceOptimizer)
             weights.put_from_device(key, gathered, version, shards.optimizer.arrival(len(master)))
         else:
@@ -63,17 +63,17 @@ def gather_float32(member: Member, held: HeldLayers, state: ShardedState) -> Non
     shards = state.shards
     ranges = shards.layout.ranges(shards.index)
     master = shards.optimizer.state(member.step).tensors[MASTER]
-    if writes := member.body.writes():
+    if writes := member.body.writes():  # what the script has written into weights since the last step
         master = writes.applied_to(ranges, master)
     parameters = [held.weights.table.parameters[index] for index in held.float32_parameters]
     sizes = [parameter.stop - parameter.start for parameter in parameters]
-    total = torch.zeros(sum(sizes), dtype=torch.float32)
-    for parameter, values in zip(parameters, total.split(sizes), strict=True):
+    all_values = torch.zeros(sum(sizes), dtype=torch.float32)
+    for parameter, values in zip(parameters, all_values.split(sizes), strict=True):
         for part in intersect(ranges, [(parameter.start, parameter.stop)]):
             (in_shard,) = runs_in_shard(ranges, [part])
             values[part[0] - parameter.start : part[1] - parameter.start] = master[slice(*in_shard)]
-    member.world().all_reduce(total.view(torch.int32))  # each element is in one shard, so the sum has its bits
-    held.set_float32(dict(zip(held.float32_parameters, total.split(sizes), strict=True)))
+    member.world().all_reduce(all_values.view(torch.int32))  # each element is in one shard, so the sum has its bits
+    held.set_float32(dict(zip(held.float32_parameters, all_values.split(sizes), strict=True)))
 
 
 def _gather_buckets(
@@ -100,6 +100,7 @@ def _gather_buckets(
         number, key, _, group = bucket
         collective_backend = backend_of(group)
         spans = shards.layout.spans(number)
+        # A shared bucket is gathered where its backend works; an unshared one stays where its master weights are.
         on_host = collective_backend.device == CPU if group.size > 1 else device_master is None
         if on_host:
             if key not in complete_on_host:

@@ -165,12 +165,12 @@ class PipelineRechecks:
         """
         digest = self._last_digest
         self._last_digest = None
-        if digest is None or not self.is_on:
+        if digest is None or not self.is_on:  # there is no digest after a recovery, or in a step's second try
             return
         member = self._member
         self._enforce(self.referee.rule_on_weights(self._members, digest) or self._check_batch())
-        is_shared = any(len(bucket.members) > 1 for bucket in self._planner.present_plan.buckets)
-        self._audits_sums = is_shared and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
+        has_reduction = any(len(bucket.members) > 1 for bucket in self._planner.present_plan.buckets)
+        self._audits_sums = has_reduction and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
 
     def _enforce(self, ruling: CorruptionResponse | None) -> None:
         """Act on a wrong result as decided, if there is one. Collective; raises as `CorruptionChecker.enforce` does."""
@@ -188,6 +188,7 @@ class PipelineRechecks:
         referee = self.referee
         seed = member.config.training.seed
         step = member.step + 1
+        # The referee may have stopped all checks; a job's only worker makes them only if the user has asked for them.
         if not referee.checks_newcomers or (member.size == 1 and not referee.is_asked_for):
             return None
         is_forced = step in referee.check_state.forced_steps
@@ -247,9 +248,9 @@ class PipelineRechecks:
             *repeated, logged = (digests[team] for digests in rounds)
             evidence = RecomputedBatch(earlier=earlier, repeated=repeated, log=log, logged=logged, team=str(team))
         degrees = self._planner.present_plan.degrees
-        is_shared = team is not None and len(tasks[team].segments) * degrees.group_size > 1
+        has_teammates = team is not None and len(tasks[team].segments) * degrees.group_size > 1
         batch = degrees.micro_batch_at(0, tasks[0].micro_batch)
-        return self.referee.hold_inquiry(self._members, batch, evidence, may_have_other_causes=is_shared)
+        return self.referee.hold_inquiry(self._members, batch, evidence, may_have_other_causes=has_teammates)
 
     def _task_of_each_team(self) -> list[Task]:
         """Return paths through the stages that share no worker, so that each can compute the same micro-batch.
@@ -336,7 +337,7 @@ class PipelineRechecks:
         referee = self.referee
         is_forced = update.version in referee.check_state.forced_steps
         is_due = is_forced or is_drawn(member.config.training.seed, update.version, referee.share)
-        while is_due and self.is_on and referee.share and (member.size > 1 or referee.is_asked_for):
+        while is_due and self.is_on and referee.share and (member.size > 1 or referee.is_asked_for):  # until both agree
             outcome = steps.run_checked(optimizer, update, referee.check_state.strikes)
             if isinstance(outcome, Update):
                 return outcome
@@ -351,7 +352,7 @@ class PipelineRechecks:
         """
         member = self._member
         snapshot = member.config.snapshot
-        if not (self.is_on and self.referee.share):
+        if not (self.is_on and self.referee.share):  # no share of the work is checked
             return
         shards = self._state.shards
         step = member.step

@@ -48,14 +48,14 @@ def reduce_shard(
             return gradients.sums[key].source if steps_on_device else gradients.sums[key].buffer
     device = gradients.device if steps_on_device else CPU
     shard = shards.memory_for_gradient(device)
-    is_float = gradients.dtype is shard.dtype
+    are_sums_float32 = gradients.dtype is shard.dtype
     pieces = dict(shards.layout.pieces(shards.index))
     for number, key, members, group in buckets:
         backend = backend_of(group)
         block_size = BLOCK if gradients.device == CPU else _block_on_device(backend)
         all_blocks = blocks(shards.layout.spans(number), block_size)
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
-        own_blocks += [()] * (len(all_blocks) - len(own_blocks))
+        own_blocks += [()] * (len(all_blocks) - len(own_blocks))  # it takes part in the blocks of larger shards, too
         addends = gradients.sums[key].source
         needs_no_reduction = group.size == 1 and addends.device == shard.device and other_sums is None
         if audit is not None:
@@ -64,7 +64,7 @@ def reduce_shard(
             for ranges, block in zip(own_blocks, all_blocks, strict=True):
                 if needs_no_reduction:
                     sums = select_ranges(addends, block[0])
-                elif is_float:
+                elif are_sums_float32:  # the result needs no conversion, so it may go straight into the shard
                     reduce_next(sums := select_ranges(shard, ranges))
                 else:
                     reduce_next(sums := torch.empty(num_elements(ranges), dtype=gradients.dtype, device=device))
@@ -72,7 +72,7 @@ def reduce_shard(
                     audit.add_total([(start, stop) for start, stop in block[group.rank]], sums)
                 if other_sums is not None:
                     sums += copy_to_device(select_ranges(other_sums, ranges), device)
-                if is_float:
+                if are_sums_float32:
                     spread(sums, ranges, shard)
                 else:
                     # by default one range with exponent 0

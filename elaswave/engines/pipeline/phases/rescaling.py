@@ -68,7 +68,7 @@ class Rescaler:
         self._open_step = open_step
         self._sums_squares = sums_squares
         self._num_flags = 0 if loss.is_built_in else NUM_MARKS
-        self._last_loss_change = 0  # a limit for the open step, as fast numerics may give ever new counts
+        self._loss_changes_max = 0  # a limit for the open step, as fast numerics may give ever new counts
 
     def begin_attempt(self) -> None:
         """Give the sums and the loss the scales with which the open step is computed."""
@@ -81,7 +81,7 @@ class Rescaler:
         config = self._member.config
         gradients = self._gradients
         flags = [gradients.needs_true_size, bool(gradients.of_loss)][: self._num_flags]
-        if config.training.numerics is Numerics.FAST:
+        if config.training.numerics is Numerics.FAST:  # its sums are floats, which have no fixed range
             return flags
         bound = self._open_step.scales.bound(_addends(config, self._loss.micro_batches_per_step))
         encode = scales.encode_shifts if self._open_step.scales.is_compact else scales.encode
@@ -90,14 +90,14 @@ class Rescaler:
 
     def begin_tries(self) -> None:
         """Limit how often the open step may be computed again for another scale of the loss."""
-        self._last_loss_change = self._open_step.scales.loss_changes + LOSS_TRIES
+        self._loss_changes_max = self._open_step.scales.loss_changes + LOSS_TRIES
 
     def other_scales(self, vote: Vote) -> scales.Scales | None:
         """Return the scales with which the step must be computed again, if any. Collective."""
         present = self._open_step.scales
-        if vote.not_finite:
+        if vote.not_finite:  # no scale helps with that
             return None
-        if self._has_wrong_loss_scale(vote) and present.loss_changes < self._last_loss_change:
+        if self._has_wrong_loss_scale(vote) and present.loss_changes < self._loss_changes_max:
             return replace(present, loss=present.loss * vote.correction or 1.0, loss_changes=present.loss_changes + 1)
         return self._agree_on_scales() if self._needs_rescaling(vote) else None
 
@@ -117,9 +117,9 @@ class Rescaler:
     def _needs_rescaling(self, vote: Vote) -> bool:
         """Return whether the step must be computed again, as gradients did not fit their fixed-point sums."""
         fit = vote.fit[self._num_flags :]
-        if not fit:
+        if not fit:  # the sums are floats
             return False
-        if self._open_step.scales.is_compact:
+        if self._open_step.scales.is_compact:  # 32-bit sums, for which the vote tells how far each scale is off
             shifts = scales.decode_shifts(fit).values()
             too_large = min(shifts, default=0) < scales.FITTING_SHIFTS[0]
             too_small = max(shifts, default=0) > scales.FITTING_SHIFTS[-1]
@@ -188,11 +188,11 @@ class Rescaler:
         if not (exponents or is_compact):
             return []
         bounds = [(parameter.start, parameter.stop) for parameter in self._parameters]
-        stops = [stop for _, stop in bounds]
+        parameter_stops = [stop for _, stop in bounds]
         runs = list[tuple[int, int, int]]()
         offset = 0
         for start, stop in intersect(ranges, bounds):
-            runs.append((offset, offset + stop - start, exponents.get(bisect_right(stops, start), 0)))
+            runs.append((offset, offset + stop - start, exponents.get(bisect_right(parameter_stops, start), 0)))
             offset += stop - start
         return runs if is_compact or any(exponent for *_, exponent in runs) else []
 

@@ -158,13 +158,13 @@ class UnshardedSteps:
             by_worker = zip(world.members, gather_json(world, run.digests), strict=True)
             return {name: (worker_id, digest) for worker_id, digests in by_worker for name, digest in digests.items()}
 
-        checks = results_of(self._run(optimizer, update, 1))
-        results = results_of(run := self._run(optimizer, update, 0))
-        disputed = next((name for name, (_, digest) in results.items() if digest != checks[name][1]), None)
+        of_next_members = results_of(self._run(optimizer, update, 1))
+        of_steppers = results_of(run := self._run(optimizer, update, 0))
+        disputed = next((name for name, (_, digest) in of_steppers.items() if digest != of_next_members[name][1]), None)
         if disputed is None:
             return run.update
         del run  # the next ones need its memory
-        earlier = grouped([results[disputed], checks[disputed]])
+        earlier = grouped([of_steppers[disputed], of_next_members[disputed]])
         repeated = grouped(results_of(self._run(optimizer, update, n))[disputed] for n in (*DISTANCES, *DISTANCES))
         machines = dict(zip(world.members, gather_json(world, describe_machine(member.device)), strict=True))
         report = partial(RecomputeReport, divergence=Divergence.RESULT)  # as all had the same arguments
@@ -181,26 +181,26 @@ class UnshardedSteps:
         member = self._member
         world = member.world()
 
-        def work(backend_of: Via) -> UpdateBuilder:
+        def step_all_rounds(backend_of: Via) -> UpdateBuilder:
             """Run all rounds, with each stepper moved on by `distance`."""
-            run = UpdateBuilder(optimizer, update, backend_of(world), self._device, is_check=distance is not None)
+            builder = UpdateBuilder(optimizer, update, backend_of(world), self._device, is_check=distance is not None)
             for assignments in self._rounds:
-                run.step_round(
+                builder.step_round(
                     [each._replace(stepper=(each.stepper + (distance or 0)) % world.size) for each in assignments]
                 )
-            return run
+            return builder
 
-        run = member.collective_backend.carry_on(world, self._device, work)
-        num_failed = torch.tensor([int(run.error is not None)])
+        builder = member.collective_backend.carry_on(world, self._device, step_all_rounds)
+        num_failed = torch.tensor([int(builder.error is not None)])
         world.all_reduce(num_failed)
         if not num_failed.item():
-            return run
+            return builder
         texts = gather_json(
-            world, run.error and f"fails on rank {member.rank}: {type(run.error).__name__}: {run.error}"
+            world, builder.error and f"fails on rank {member.rank}: {type(builder.error).__name__}: {builder.error}"
         )
         with suppress(PeerLost):  # no member exits before all know of the error
             world.barrier()
-        raise run.error or ConfigError("optimizer", f"step {update.version}", next(filter(None, texts)))
+        raise builder.error or ConfigError("optimizer", f"step {update.version}", next(filter(None, texts)))
 
 
 class UpdateBuilder:
@@ -302,7 +302,7 @@ class UpdateBuilder:
             if is_lack_of_memory(error):  # no fault of the optimizer
                 raise
             self.error = self.error or error
-        if self._is_check:
+        if self._is_check:  # the digest is compared with that of another member's step
             self.digests[f"{whole.name}\n{whole.spans[0]}"] = digest_of_all(tensors)
         return tensors
 
@@ -328,7 +328,7 @@ def _joined(whole: Whole, parts: Sequence[Rows], device: torch.device) -> Iterat
     """Assemble a weight's pieces: yield its gradient, values and each state as a new float32 tensor in its shape."""
     for of_row in zip(*parts, strict=True):
         flat = torch.cat([part.to(device, torch.float32) for part in of_row])
-        if len(whole.spans) == 1:
+        if len(whole.spans) == 1:  # tensor parallelism has not cut this weight
             yield flat.view(whole.shape)
             continue
         joined = flat.new_empty(whole.shape)

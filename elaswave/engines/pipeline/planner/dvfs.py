@@ -201,7 +201,7 @@ def _solve(request: Request) -> Clocks:
     nominal = [device.fixed_mhz or request.nominal_mhz for device in request.devices]
     raised, target_s = _raise_clocks(request)
     if raised != nominal and request.step_time_s(raised) > request.step_time_s(nominal) * (1 - EPSILON):
-        raised = nominal
+        raised = nominal  # raising doesn't shorten the step
         target_s = request.longest_busy_s(nominal)
     # available clocks are discrete, so raised members may finish earlier than requested
     mhz = _lower_clocks(request, raised, min(target_s, request.longest_busy_s(raised)))
@@ -224,6 +224,7 @@ def _raise_clocks(request: Request) -> tuple[list[int], float]:
     top_mhz = request.highest_clock_up_to(request.profile.nominal_mhz * request.boost)
     total_s = sum(request.busy_s(device, device.fixed_mhz or nominal_mhz) * device.count for device in devices)
     mean_s = total_s / max(sum(device.count for device in devices), 1)
+    # Aim at the time of a balanced plan, unless some device can't reach that even at the highest clock.
     target_s = max(mean_s, request.longest_busy_s([device.fixed_mhz or top_mhz for device in devices]))
     clocks = [device.fixed_mhz or max(nominal_mhz, _lowest_clock(request, device, target_s)) for device in devices]
     return clocks, target_s

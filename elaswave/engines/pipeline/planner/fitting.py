@@ -72,20 +72,20 @@ class DeviceSizes:
 def needs_of(config: Config, profile: Profile, sizes: DeviceSizes, plan: Plan) -> list[Need]:
     """Return what each member of a plan needs on its device."""
     layout = plan.shard_layout(profile.unit_elements, config.parallelism.zero_layout)
-    held, shared = Counter[int](), Counter[int]()
+    held_elements, shared_elements = Counter[int](), Counter[int]()
     for bucket in plan.buckets:
         elements = dict.fromkeys(bucket.members, sum(profile.unit_elements[unit] for unit in bucket.units))
-        held.update(elements)
-        shared.update(elements if len(bucket.members) > 1 else ())
+        held_elements.update(elements)
+        shared_elements.update(elements if len(bucket.members) > 1 else ())
     passes = _passes_by_member(config, profile, sizes.layers, plan)
     needs = []
     for member, layers in enumerate(plan.layers):
-        shard = layout.size(member)
-        resident = held[member] * (sizes.weight_bytes + sizes.sum_bytes) + shard * sizes.state_bytes
+        shard_size = layout.size(member)
+        resident = held_elements[member] * (sizes.weight_bytes + sizes.sum_bytes) + shard_size * sizes.state_bytes
         resident += sum(sizes.layers[layer].buffers for layer in layers)
-        num_buffers = sizes.whole_rows + bool(shared[member])  # without a replica, the sums are the gradient
-        stepping = shard * num_buffers * FLOAT_BYTES * bool(sizes.state_bytes)
-        gathering = shared[member] * sizes.gathers_there + shard * (sizes.weight_bytes < FLOAT_BYTES)
+        num_buffers = sizes.whole_rows + bool(shared_elements[member])  # without a replica, the sums are the gradient
+        stepping = shard_size * num_buffers * FLOAT_BYTES * bool(sizes.state_bytes)
+        gathering = shared_elements[member] * sizes.gathers_there + shard_size * (sizes.weight_bytes < FLOAT_BYTES)
         update = max(stepping, gathering * sizes.weight_bytes)
         needs.append(Need(resident, passes.get(member - plan.rank_in_group(member), 0), update))
     return needs
@@ -159,7 +159,7 @@ def best_fit(
     Each try limits the stages that were too full in the one before.
     """
     tried = [fit := fit_of(config, profile, sizes, rooms, fastest)]
-    of_user = memory_limit_of(profile, config.planner.layers_gib)
+    configured_limit = memory_limit_of(profile, config.planner.layers_gib)
     limit = MemoryLimit(layer_bytes=_layer_bytes(profile, sizes))
     with suppress(ConfigError):  # no cut is within the limits
         for _ in range(TRIES_MAX):
@@ -167,7 +167,7 @@ def best_fit(
                 break
             limit = _tightened(limit, fit)
             fit = fit_of(config, profile, sizes, rooms, plan_within(limit))
-            if of_user.holds(fit.plan.layers):
+            if configured_limit.holds(fit.plan.layers):
                 tried.append(fit)
     return min(tried, key=lambda fit: max(fit.excesses.values(), default=0))
 
@@ -176,6 +176,7 @@ def _layer_bytes(profile: Profile, sizes: DeviceSizes) -> tuple[int, ...]:
     """Return each layer's bytes of weights, sums, buffers and activations, as a rough measure for cutting."""
     layer_bytes = [layer.buffers + layer.saved for layer in sizes.layers]
     for unit, users in enumerate(profile.users):
+        # Of a weight that a group has cut, only the part of the group's first member counts.
         is_at_first_position = not profile.weight_shards or profile.weight_shards[unit][1] == 0
         for layer in users if is_at_first_position else ():
             layer_bytes[layer] += profile.unit_elements[unit] * (sizes.weight_bytes + sizes.sum_bytes)
@@ -190,9 +191,9 @@ def _tightened(limit: MemoryLimit, fit: Fit) -> MemoryLimit:
     plan = fit.plan
     stage_limits = dict(limit.stage_limits)
     for stages in plan.stages_by_team():
-        for firsts, place in zip(stages, places_of([*map(len, stages)]), strict=True):
-            for member in (mate for first in firsts for mate in plan.group_of(first) if mate in fit.excesses):
+        for group_leaders, place in zip(stages, places_of([*map(len, stages)]), strict=True):
+            for member in (mate for first in group_leaders for mate in plan.group_of(first) if mate in fit.excesses):
                 load = limit.load(plan.layers[member])
-                lacking = fit.excesses[member] / max(1, fit.needs[member].excess(Room(0, 0)))
-                stage_limits[place] = min(stage_limits.get(place, load), load - max(1, int(load * lacking)))
+                lacking_share = fit.excesses[member] / max(1, fit.needs[member].excess(Room(0, 0)))
+                stage_limits[place] = min(stage_limits.get(place, load), load - max(1, int(load * lacking_share)))
     return replace(limit, stage_limits=frozendict(stage_limits))

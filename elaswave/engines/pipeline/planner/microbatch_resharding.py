@@ -96,7 +96,7 @@ def _move_between_replicas(
         while len(replicas[i]) < wanted_sizes[i]:
             empty_stages = [stage for stage in range(num_stages) if stage not in replicas[i]]
             fitting = [position for position, (stage, _) in enumerate(moving) if stage in empty_stages]
-            stage, member = moving.pop(fitting[0] if fitting else 0)
+            stage, member = moving.pop(fitting[0] if fitting else 0)  # prefer one that can keep its stage
             replicas[i][stage if stage in empty_stages else empty_stages[0]] = member
     return [replica for replica in replicas if replica]
 
@@ -271,7 +271,7 @@ def assign(
     cost_below = prefix_sums(costs)
     speed = {member: speeds[member] if speeds else 1.0 for members in stages for member in members}
     queues = [_StageQueue({member: speed[member] for member in members if speed[member] > 0}) for members in stages]
-    is_single_pipeline = all(len(members) < 2 for members in stages)
+    is_single_pipeline = all(len(members) < 2 for members in stages)  # then equal paths get equal workers
     segments_by_path: dict[StagePath, tuple[Segment, ...]] = {}
     work_by_row: dict[tuple[StagePath, Ranges], dict[int, float]] = {}
     tasks = []

@@ -189,36 +189,36 @@ def cut(
     bounds = np.arange(num_layers + 1)
     cost_below = np.array(prefix_sums(costs))
     memory_below = np.array(prefix_sums(memory))
-    may_be_empty = num_layers < sum(capacity > 0 for capacity in capacities)
-    width = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
+    may_be_empty = num_layers < sum(capacity > 0 for capacity in capacities)  # only with fewer layers than stages
+    layer_count = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
     cost = cost_below[:, None] - cost_below
-    size = memory_below[:, None] - memory_below
+    stage_bytes = memory_below[:, None] - memory_below
     limits = limit if isinstance(limit, Sequence) else [limit] * len(capacities)
-    load = np.where((width >= (0 if may_be_empty else 1)) & (size <= max(limits)), cost, np.inf)
+    load = np.where((layer_count >= (0 if may_be_empty else 1)) & (stage_bytes <= max(limits)), cost, np.inf)
     delay = np.zeros(len(bounds))
     delay[: len(delays)] = delays
-    # Dynamic programming: `best_maximum[b]` is the best result for the first b layers on the stages so far.
-    best_maximum = np.where(bounds == 0, 0.0, np.inf)
-    maximum = np.empty_like(cost)
+    # Dynamic programming: `best_time[b]` is the best result for the first b layers on the stages so far.
+    best_time = np.where(bounds == 0, 0.0, np.inf)
+    slowest_time = np.empty_like(cost)
     starts_by_stage: list[np.ndarray] = []
     for capacity, own_limit in zip(capacities, limits, strict=True):
         if capacity > 0:
-            np.divide(load, capacity, out=maximum)
+            np.divide(load, capacity, out=slowest_time)
             if own_limit < max(limits):
-                maximum[size > own_limit] = np.inf
-            maximum += delay
-            np.maximum(maximum, best_maximum, out=maximum)
-            starts_by_stage.append(maximum.argmin(axis=1))
-            best_maximum = maximum[bounds, starts_by_stage[-1]]
+                slowest_time[stage_bytes > own_limit] = np.inf
+            slowest_time += delay
+            np.maximum(slowest_time, best_time, out=slowest_time)
+            starts_by_stage.append(slowest_time.argmin(axis=1))
+            best_time = slowest_time[bounds, starts_by_stage[-1]]
         else:
-            starts_by_stage.append(bounds)
-    if not np.isfinite(best_maximum[-1]):
+            starts_by_stage.append(bounds)  # it starts where it stops, and so is empty
+    if not np.isfinite(best_time[-1]):
         why = f"the layers of {sum(memory):.0f} bytes fit in no cut; use more stages or bounds"
         if max(memory) > max(limits):
             why = f"layer {memory.index(max(memory))} of {max(memory):.0f} bytes fits in no stage"
         raise ConfigError("limit", max(limits), why)
     cuts = [num_layers]
-    for starts in reversed(starts_by_stage):
+    for starts in reversed(starts_by_stage):  # trace the best cut back from the last stage
         cuts.append(int(starts[cuts[-1]]))
     return tuple(reversed(cuts))
 

@@ -255,8 +255,8 @@ def transfer_order(
     by_source: dict[int, Transfer] = {}
     for receiver, op in timetable.order:
         if op.kind != "W" and (source := position.get(_sender_of(op))) is not None:
-            sender, computing = timetable.order[source]
-            edge = min(op.segment, computing.segment)
+            sender, source_op = timetable.order[source]
+            edge = min(op.segment, source_op.segment)
             by_source[source] = Transfer(
                 sender=sender, receiver=receiver, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I"
             )
@@ -389,16 +389,16 @@ def _segment_limits(
     staffed_stages = [group for group in stages if group]
     sizes = [*map(len, staffed_stages)]
     limits = [segments_in_flight(stage, size, sizes, virtual_stages) for stage, size in enumerate(sizes)]
-    first_limits = [segments_in_flight(0, size, sizes, virtual_stages) for size in sizes]
-    minimum_of = Counter[int]()
+    limits_as_first_stage = [segments_in_flight(0, size, sizes, virtual_stages) for size in sizes]
+    minimum_by_position = Counter[int]()
     for (position, _), count in warmup_segments.items():
-        minimum_of[position] = max(minimum_of[position], count + 1)
+        minimum_by_position[position] = max(minimum_by_position[position], count + 1)
 
     stage_of = {member: stage for stage, group in enumerate(staffed_stages) for member in group}
     waiting = list[int]()
     held = list[int]()
     for position, member in enumerate(members):
         stage = stage_of[member]
-        waiting.append(max(limits[stage], minimum_of[position]))
-        held.append(max(first_limits[stage], minimum_of[position]))
+        waiting.append(max(limits[stage], minimum_by_position[position]))
+        held.append(max(limits_as_first_stage[stage], minimum_by_position[position]))
     return waiting, held

@@ -54,6 +54,7 @@ def await_room(member: Member, client: NodeClient, layers: Layers, rule: UpdateR
         preview = client.ask_preview(Deadline(patience_s))
         view = preview.view
         if (
+            # A job that isn't training now takes any worker; otherwise there must be no lack of room.
             not (view and view.members)
             or view.paused
             or not complete_groups(view, member.config.parallelism.degrees)
@@ -62,6 +63,7 @@ def await_room(member: Member, client: NodeClient, layers: Layers, rule: UpdateR
             return
         if deadline.passed():
             raise RefusedError(message)
+        # Only the first of the node's new workers warns, and only once.
         if not is_told and client.wait_for_local_rank()[0] == preview.open_ranks[0]:
             is_told = True
             message += f". This node keeps trying for {patience_s:g} s"
@@ -89,9 +91,9 @@ def _keep_stock(member: Member, client: NodeClient, footprint: Footprint) -> Non
         if room.spare_bytes < 0:
             STOCK.close()
             return
-        if chunks is None and client.preview and (view := client.preview.view):
+        if chunks is None and client.preview and (view := client.preview.view):  # the job's members are known
             chunks = _open_stock(member, footprint, view, room.spare_bytes)
-            if not chunks:
+            if not chunks:  # no pool is worth keeping
                 return
         elif chunks is None and has_begun(member.run_folder):
             client.request_preview()

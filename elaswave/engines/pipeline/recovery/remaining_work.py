@@ -65,7 +65,7 @@ def find_remaining_work(
     """
     keeps_sums = not had_damaged_weights and plan.degrees.group_size == 1
     num_layers = len(costs)
-    kept: dict[int, set[int]] = {task.micro_batch: set() for task in plan.tasks}
+    kept: dict[int, set[int]] = {task.micro_batch: set() for task in plan.tasks}  # by micro-batch, the summed layers
     reported_scales = [report.scales for report in reports if report.step == version and not had_damaged_weights]
     scales = max([scales, *reported_scales], key=lambda candidate: candidate.changes + candidate.loss_changes)
     # By member: whether its gradient sums are still valid.

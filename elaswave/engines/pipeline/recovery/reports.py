@@ -69,7 +69,7 @@ def align_weights(
     shapes = [parameter.shape for parameter in layers.parameter_table.parameters]
     if not reports[0].has_loaded_weights:
         script_modules.loaded_weights = {}
-    elif not script_modules.loaded_weights:
+    elif not script_modules.loaded_weights:  # only the first rank has loaded any, so make room for them
         script_modules.loaded_weights = {
             index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.layer_spec_parameters()
         }
@@ -234,10 +234,10 @@ class Reporter:
         origins = [(step, seed) for step, seed, _ in positions]
         step, seed = max(origins, key=lambda origin: (origin[0], origin[1] is not None))
         origin = sample_schedule.origin
-        if not step:
+        if not step:  # the data begins at the start, so only the seed has to be agreed on
             is_new = seed is None and not self._member.has_committed_step
             origin = replace(origin, seed=positions[0][2] if is_new else seed)
-        elif len(set(origins)) > 1:
+        elif len(set(origins)) > 1:  # some members lack the position from which the job has resumed
             world = self._member.world()
             holder = origins.index((step, seed))
             values = gather_json(world, asdict(origin) if world.rank == holder else None)[holder]
@@ -390,19 +390,19 @@ def find_damaged_shards(
     """
     damaged = set()
     for shards in state.kept_shards():
-        recorded = shards.digests.get(decision.version)
-        if shards.layout_number != decision.layout_epoch or recorded is None:
+        announced = shards.digests.get(decision.version)
+        if shards.layout_number != decision.layout_epoch or announced is None:  # not the layout to restore
             continue
         for offer in shards.offers():
             if offer.version != decision.version or offer in known_damaged:
                 continue
             if offer.owner:
                 digest = digests[offer.shard] if offer.shard in digests else shards.digest(offer.shard, offer.version)
-            elif offer.shard in digests and offer.shard != shards.index:
+            elif offer.shard in digests and offer.shard != shards.index:  # for the own index, that is the shard's
                 digest = digests[offer.shard]
             else:
                 digest = shards.snapshot_digest(offer.shard, offer.version)
-            if digest != recorded[offer.shard]:
+            if digest != announced[offer.shard]:
                 damaged.add(offer)
                 report_damaged(recorder, offer.shard, offer.version, is_owner=offer.owner)
                 if offer.owner:  # a job's only worker has a snapshot of the same shard
@@ -416,14 +416,14 @@ def roll_forward(member: Member, weights: Weights, state: ShardedState) -> set[S
     A step that any member knows to be vetoed is dropped, too. Returns the states here that were found damaged.
     """
     kept = {str(shards.layout_number): shards for shards in state.kept_shards()}
-    known = {number: [shards.decided, shards.vetoes()] for number, shards in kept.items()}
-    reports = gather_json(member.world(), known)
+    own_knowledge = {number: [shards.decided, shards.vetoes()] for number, shards in kept.items()}
+    reports = gather_json(member.world(), own_knowledge)
     damaged = set[ShardOffer]()
     for number, shards in kept.items():
         decided, vetoes = zip(*(report[number] for report in reports if number in report), strict=True)
         shards.is_vetoed = any(vetoes)
-        newest = 0 if shards.is_vetoed else max(decided)
-        damaged.update(shards.roll_forward(newest, weights, member.config.snapshot))
+        decided_step = 0 if shards.is_vetoed else max(decided)
+        damaged.update(shards.roll_forward(decided_step, weights, member.config.snapshot))
     for offer in damaged:
         report_damaged(member.recorder, offer.shard, offer.version, is_owner=offer.owner)
     return damaged

@@ -106,7 +106,7 @@ class Restorer:
         reports, origin, weight_digests = chooser.choose(new_number, is_intact)
         # 2. Allocate its shards beside the old layout, which another failure goes back to.
         if origin.filled is not None:
-            shards = origin.filled
+            shards = origin.filled  # the initial weights or a checkpoint were loaded right into the new layout
         elif self._keeps_layout(reports, origin):
             shards = self._shards_in_kept_layout(origin)
         else:
@@ -169,7 +169,7 @@ class Restorer:
 
     def _shards_in_kept_layout(self, origin: Origin) -> LocalShards:
         """Return this worker's shards in a layout that stays: a survivor's own ones, or empty ones to be filled."""
-        if origin.source is None or not origin.source.is_verified:
+        if origin.source is None or not origin.source.is_verified:  # this worker is a replacement
             return self._empty_shards(origin.layout_number)
         origin.source.resume_at(
             origin.version, self._plan.worker_ids, self._plan.holders(self._member.config.snapshot.copies)
@@ -239,7 +239,7 @@ class Restorer:
     def _remap_shards(self, shards: LocalShards, origin: Origin) -> Remap:
         """Prepare the transfer of optimizer state from the old shards to the new; a kept shard is only a source."""
         move = origin.layout, shards.layout, origin.holders, self._plan.worker_ids
-        if shards is origin.source:
+        if shards is origin.source:  # a survivor in a layout that stays, which receives nothing
             plan, target = diff(*move), NO_TARGET
         else:
             plan = route(*move)

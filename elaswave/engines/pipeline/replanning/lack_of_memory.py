@@ -57,11 +57,11 @@ def interrupt_for_memory(engine: Computing, error: Exception) -> NoReturn:
     detail = str(error).partition("\n")[0] or type(error).__name__
     advice = f"Step {member.step} is kept. To need less, {member.engine.saves_memory}"
     tell_warning(member.recorder, f"{text} ({detail}). {advice}")
-    if member.size == 1 or not isinstance(member.client, NodeClient):
+    if member.size == 1 or not isinstance(member.client, NodeClient):  # it can't ask for a new view
         raise LacksMemory(text) from error
     member.collective_backend.end()
     deadline = Deadline(member.config.elasticity.collective_timeout_s)
-    while not deadline.passed():
+    while not deadline.passed():  # a new view ends this loop with PeerLost
         member.communicator.poll()  # another member may have asked already
         member.client.interrupt(text)
         with suppress(DeadlineExceeded):

@@ -48,7 +48,7 @@ class MemoryBudget:
         self._layers = layers
         self._meter = meters.memory
         self._device = meters.device
-        self._is_measured = self._device != device.CPU
+        self._has_device = self._device != device.CPU
         self._sizes = DeviceSizes(
             layers=(LayerPeaks(),) * self._layers.num_layers,
             weight_bytes=config.training.precision.itemsize,
@@ -59,18 +59,18 @@ class MemoryBudget:
         self._rooms = dict[str, Room]()
         self._proven_workers = 0  # that have computed the last committed step
         self._remedy: int = Remedy.NONE
-        self._too_few = 0  # with so many computing workers, memory has run out despite all remedies
-        self._own_lack: tuple[int, int] = 0, 0  # the `_remedy` and `_too_few` to ask for in the next recovery
-        self._usable = device.usable_memory(self._device)  # when the room was measured
-        self._own_room = Room(self._usable, self._usable)
-        self._proven = EMPTY_PLAN  # that of the last commit
-        self._steps = 0  # committed with the present plan
+        self._too_few_workers = 0  # with so many computing workers, memory has run out despite all remedies
+        self._own_lack: tuple[int, int] = 0, 0  # the `_remedy` and `_too_few_workers` to ask for in the next recovery
+        self._usable_bytes = device.usable_memory(self._device)  # when the room was measured
+        self._own_room = Room(self._usable_bytes, self._usable_bytes)
+        self._proven_plan = EMPTY_PLAN  # that of the last commit
+        self._steps_in_plan = 0  # committed with the present plan
         self._in_passes = 0  # the most that the passes of the present plan were seen to add
         self._beyond_update = 0  # the most that any update was seen to add beyond its estimate
 
     def begin_plan(self) -> None:
         """Start to measure anew, from the first step of a new plan."""
-        self._steps = self._in_passes = 0
+        self._steps_in_plan = self._in_passes = 0
         self._meter.begin(is_on=True)
 
     def fit(self, fastest: Plan, profile: Profile, plan_within: Callable[[MemoryLimit], Plan] | None) -> Plan:
@@ -79,10 +79,10 @@ class MemoryBudget:
         No estimate refuses as many workers as have computed the last step: they get the closest plan.
         """
         stages = self._config.parallelism.stages
-        if fastest.num_computing <= self._too_few:
+        if fastest.num_computing <= self._too_few_workers:
             why = f"memory has run out again and again with {counted(fastest.num_computing, 'worker')}"
             raise ConfigError("parallelism.stages", stages, why)
-        if not self._rooms or plan_within is None:
+        if not self._rooms or plan_within is None:  # nothing is measured, or the policy can't plan for a limit
             return fastest
         plan, _, excesses = best_fit(self._config, profile, self._sizes, self._rooms, fastest, plan_within)
         if excesses and plan.num_computing < self._proven_workers:
@@ -114,61 +114,63 @@ class MemoryBudget:
         need = self._needs(plan, _with_peaks(self._sizes, by_nccl, new_peaks))[member.index]
         self._in_passes = max(self._in_passes, in_passes)
         self._beyond_update = max(self._beyond_update, in_update - need.update)
-        self._usable = device.usable_memory(self._device)
-        for_plan = self._usable - (in_use - need.resident)  # without what libraries and the script have taken
+        self._usable_bytes = device.usable_memory(self._device)
+        for_plan = self._usable_bytes - (in_use - need.resident)  # without what libraries and the script have taken
         self._own_room = Room(for_plan - max(0, self._in_passes - need.passes), for_plan - self._beyond_update)
         return [[*self._own_room], [by_nccl], *new_peaks]
 
     def learn(self, plan: Plan, reports: Sequence[Report]) -> None:
         """Take in the members' reports of a committed step, and say whether the next one is measured."""
-        if plan is not self._proven:
-            self._proven = plan
+        if plan is not self._proven_plan:
+            self._proven_plan = plan
             self._proven_workers = plan.num_computing
-        self._remedy, self._too_few = self._own_lack = Remedy.NONE, 0
-        if not self._is_measured:
+        self._remedy, self._too_few_workers = self._own_lack = Remedy.NONE, 0
+        if not self._has_device:
             return
         for worker_id, report in zip(plan.worker_ids, reports, strict=True):
-            if report:
+            if report:  # empty in a step that was not measured
                 room, (by_nccl,), *new_peaks = report
                 self._rooms[worker_id] = Room(*room)
                 self._sizes = _with_peaks(self._sizes, by_nccl, new_peaks)
-        self._steps += 1
-        self._meter.begin(is_on=(self._steps + 1).bit_count() == 1 or self._steps % MEASURE_EVERY == 0)
+        self._steps_in_plan += 1
+        self._meter.begin(is_on=(self._steps_in_plan + 1).bit_count() == 1 or self._steps_in_plan % MEASURE_EVERY == 0)
 
     # -- in a recovery -----------------------------------------------------------------------------------------
 
     def note_lack(self, plan: Plan, index: int) -> None:
         """Note that member `index`, this worker, has run out of memory under a plan, and choose the next `Remedy`."""
         # Only a plan that has committed a step gets another try as it is.
-        remedy = max(self._remedy + 1, Remedy.SAME_PLAN if plan.layers == self._proven.layers else Remedy.LESS_ROOM)
+        remedy = max(
+            self._remedy + 1, Remedy.SAME_PLAN if plan.layers == self._proven_plan.layers else Remedy.LESS_ROOM
+        )
         self._own_lack = remedy, plan.num_computing * (remedy >= Remedy.MORE_WORKERS)
-        if remedy == Remedy.LESS_ROOM and self._is_measured:
+        if remedy == Remedy.LESS_ROOM and self._has_device:
             need = self._needs(plan, self._sizes)[index]
             less = (round(LESS_ROOM * (need.resident + added)) for added in (need.passes, need.update))
             self._own_room = self._own_room.at_most(less)
 
     def version(self) -> list[int]:
         """Return this worker's input to `share`: its remedy and, with a device, its room and a hash of the peaks."""
-        if not self._is_measured:
+        if not self._has_device:
             return [*self._own_lack]
         peaks = hash((self._sizes.layers, self._sizes.gathers_there))  # of integers, so equal in all processes
         # Other processes may have taken memory since. What has become free doesn't count, as NCCL will want it back.
-        taken = max(0, self._usable - device.usable_memory(self._device))
+        taken = max(0, self._usable_bytes - device.usable_memory(self._device))
         room = (each - taken for each in self._own_room)
-        return [*self._own_lack, *room, self._proven.num_computing, self._proven_workers, peaks]
+        return [*self._own_lack, *room, self._proven_plan.num_computing, self._proven_workers, peaks]
 
     def share(self, member: Member, rows: Sequence[Sequence[int]], sum_bytes: int) -> bool:
         """Merge all members' `version` lists into one view of memory; return whether to plan again. Collective."""
         remedies, too_few, *of_devices = zip(*rows, strict=True)
-        self._remedy, self._too_few = self._own_lack = max(remedies), max(too_few)
-        if not self._is_measured:
+        self._remedy, self._too_few_workers = self._own_lack = max(remedies), max(too_few)
+        if not self._has_device:
             return bool(self._remedy)
         *rooms, have_trained, proven_workers, hashes = of_devices
         world = member.world()
         self._sizes = replace(self._sizes, sum_bytes=sum_bytes)
         # A new member has not yet seen what libraries take, so it gets no more room than any of the others has.
-        most = Room(*(max(compress(column, have_trained), default=max(column)) for column in rooms))
-        self._rooms = {name: most.at_most(room) for name, *room in zip(world.members, *rooms, strict=True)}
+        room_limit = Room(*(max(compress(column, have_trained), default=max(column)) for column in rooms))
+        self._rooms = {name: room_limit.at_most(room) for name, *room in zip(world.members, *rooms, strict=True)}
         self._proven_workers = max(proven_workers)
         if len(set(hashes)) > 1:  # a member is new, or has missed a commit
             own = [self._sizes.gathers_there, *([layer, *peaks] for layer, peaks in enumerate(self._sizes.layers))]

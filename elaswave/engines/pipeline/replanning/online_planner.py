@@ -47,7 +47,7 @@ class OnlinePlanner(StragglerDetector):
         self._announcer = PlanAnnouncer()
         # a plan whose clocks are to be chosen, and this worker's index
         self._plan_without_clocks: tuple[Plan, int] | None = None
-        self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
+        self._device_bytes = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
         self._sum_bytes = 0  # of an element's sum; a newcomer learns from the others that a run keeps wider ones
 
     def begin(self, layers: Layers, meters: Meters, rule: UpdateRule, sum_bytes: int) -> None:
@@ -57,7 +57,7 @@ class OnlinePlanner(StragglerDetector):
             self._meters = meters
             self._sum_bytes = sum_bytes
             self.budget = MemoryBudget(self._config, layers, meters, rule, sum_bytes)
-            self._memory = device.memory(meters.device).total_bytes
+            self._device_bytes = device.memory(meters.device).total_bytes
             self.set_profile(layers.profile())
 
     @property
@@ -85,7 +85,7 @@ class OnlinePlanner(StragglerDetector):
         self._announcer.note_step(member, step, self.present_plan)
         self.standby = None
         self.budget.learn(self.present_plan, [of_worker.get("memory", []) for of_worker in measured])
-        if not self.due(step):
+        if not self.due(step):  # times come only with some commits
             return
         rows = [of_worker["times"] for of_worker in measured]
         reports = [
@@ -126,22 +126,22 @@ class OnlinePlanner(StragglerDetector):
 
     def profile(self) -> Profile:
         """Return the planner's input: the layers' costs and sizes, the cost of a message, and the memory limit."""
-        limit = layers_gib_of(self._memory, self._config.training.precision.itemsize + self._sum_bytes)
+        limit = layers_gib_of(self._device_bytes, self._config.training.precision.itemsize + self._sum_bytes)
         return replace(self._layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
 
     def version(self) -> list[int]:
         """Return this worker's input to `share_newest`: the age of its costs, its sums' width, and its memory."""
-        return [*super().version(), self._sum_bytes, self._memory, *self.budget.version()]
+        return [*super().version(), self._sum_bytes, self._device_bytes, *self.budget.version()]
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
         """Give all workers the newest cost model and what is known of memory; return whether to plan again."""
         before = self.agreed
-        split = len(super().version())
-        limits = {(row[split], row[split + 1]) for row in rows}
-        self._sum_bytes = max(sum_bytes for sum_bytes, _ in limits)
-        self._memory = min(memory for _, memory in limits)
-        changed = super().share_newest(member, [row[:split] for row in rows]) or len(limits) > 1
-        changed |= self.budget.share(member, [row[split + 2 :] for row in rows], self._sum_bytes)
+        num_cost_fields = len(super().version())
+        widths_and_memories = {(row[num_cost_fields], row[num_cost_fields + 1]) for row in rows}
+        self._sum_bytes = max(sum_bytes for sum_bytes, _ in widths_and_memories)
+        self._device_bytes = min(memory for _, memory in widths_and_memories)
+        changed = super().share_newest(member, [row[:num_cost_fields] for row in rows]) or len(widths_and_memories) > 1
+        changed |= self.budget.share(member, [row[num_cost_fields + 2 :] for row in rows], self._sum_bytes)
         if self.agreed is not before:
             self._layers.set_costs(self.agreed.costs or self.agreed.profile.costs)
         return changed
@@ -166,6 +166,7 @@ class OnlinePlanner(StragglerDetector):
         planned_for = current if is_worth_it else self.agreed.slowdowns
         self._agreed = replace(self.agreed, considered=current, slowdowns=planned_for)
         if member.index == 0:
+            # With a new plan, tell of all stragglers; otherwise only of workers that became or ceased to be one.
             changed = considered.keys() | current.keys() if is_worth_it else considered.keys() ^ current.keys()
             for worker_id in sorted(changed):
                 _report_speed_change(member, self.present_plan, worker_id, current.get(worker_id), better)
@@ -218,7 +219,7 @@ def _report_speed_change(
     if rank is None:
         return
     plans = (present, new_plan or present)
-    counts = [len(plan.micro_batches[plan.index_of(worker_id)]) for plan in plans]
+    counts = [len(plan.micro_batches[plan.index_of(worker_id)]) for plan in plans]  # before and after
     layers = [len(plan.layers[plan.index_of(worker_id)]) for plan in plans]
     if slowdown is None:
         speed = "is back to normal speed"

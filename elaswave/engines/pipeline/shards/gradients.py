@@ -80,18 +80,18 @@ class StageGradients:
 
         Those of units (layers or tied weights) that this worker loses are set aside, to be sent to their new owners.
         """
-        computed = set().union(*self.summed_layers.values())
+        summed_layers = set().union(*self.summed_layers.values())
         layers_by_unit = self.buckets.parameter_table.layers_by_unit
         staying = dict[int, torch.Tensor]()
         for key in [key for key in self.sums if key not in buckets.keys]:
-            touched = [unit for unit in key if not computed.isdisjoint(layers_by_unit[unit])]
+            units_with_sums = [unit for unit in key if not summed_layers.isdisjoint(layers_by_unit[unit])]
             accumulator = self.sums.pop(key)
-            on_host = accumulator.buffer if touched else torch.empty(0)
+            on_host = accumulator.buffer if units_with_sums else torch.empty(0)
             del accumulator  # a device has no room for both the old and the new sums
-            for unit in touched:
+            for unit in units_with_sums:
                 span = self.buckets.of_unit(unit)
                 part = on_host[span.start : span.stop]
-                if unit in buckets.units:
+                if unit in buckets.units:  # it only moves to another bucket of this worker
                     staying[unit] = part
                 else:
                     self.set_aside[unit] = self.set_aside[unit] + part if unit in self.set_aside else part.clone()

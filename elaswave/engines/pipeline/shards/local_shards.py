@@ -56,14 +56,14 @@ class StepDigests:
         others = {name: tensor for name, tensor in tensors.items() if name != MASTER or self._dtype is not tensor.dtype}
         self._digests.add("after", ranges, others)
         weights = tensors[MASTER].to(self._dtype)
-        local = 0
+        offset = 0
         for start, stop in ranges:
             while start < stop:
                 unit = bisect_right(self._starts, start) - 1
                 size = min(stop, self._bounds[unit][1]) - start
-                self._digests.add(unit, ((start, start + size),), {MASTER: weights[local : local + size]})
+                self._digests.add(unit, ((start, start + size),), {MASTER: weights[offset : offset + size]})
                 start += size
-                local += size
+                offset += size
 
     def results(self) -> tuple[int, ShardDigests]:
         """Return the digest before the step, and the digests after it."""
@@ -196,7 +196,7 @@ class LocalShards:
     def update_snapshots(self) -> None:
         """Bring the snapshots here to the step that was just committed."""
         for shard, copy in self.snapshots.copies.items():
-            if (shard, self.index) in self.inexact:
+            if (shard, self.index) in self.inexact:  # its owner has sent the whole new state instead
                 copy.update = None
             else:
                 copy.drop_older()  # that a recovery has left
@@ -209,15 +209,15 @@ class LocalShards:
         is damaged, too.
         """
         self.decided = decided
-        before = {(offer.shard, offer.owner): offer for offer in self.offers() if offer.version == decided - 1}
+        offers_before = {(offer.shard, offer.owner): offer for offer in self.offers() if offer.version == decided - 1}
         damaged = []
         if self.update is not None and self.update.version == decided and self.step(weights, settings) is None:
-            damaged.append(before[self.index, True])
+            damaged.append(offers_before[self.index, True])  # the key is the shard, and whether this worker owns it
         self.update = None
         for shard, copy in self.snapshots.copies.items():
             if copy.update is not None and copy.update.version == decided and copy.versions[:1] == (decided - 1,):
                 if self._is_damaged(shard, decided - 1):
-                    damaged.append(before[shard, False])
+                    damaged.append(offers_before[shard, False])
                 else:
                     copy.apply_update()
                     copy.is_exact = (shard, self.index) not in self.inexact

@@ -198,7 +198,7 @@ class Migration:
             return
         self.state = MigrationState.PACKING  # before the background thread can set PACKED
         self._shard_remap.post_receives()
-        if self._shard_remap.is_contiguous:
+        if self._shard_remap.is_contiguous:  # packing copies nothing, so it needs no thread
             self._pack()
             self._send_if_packed()
         else:
@@ -225,7 +225,7 @@ class Migration:
         self._start_tasks()
         self._tasks.finish(self._send_and_poll)
         self._send_if_packed()
-        if self.state is not MigrationState.UNPACKING:
+        if self.state is not MigrationState.UNPACKING:  # the messages are still in flight
             self._remap.wait()
             self.state = MigrationState.UNPACKING
             self._unpack()

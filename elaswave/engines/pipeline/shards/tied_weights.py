@@ -85,9 +85,9 @@ class TiedGradients:
         first_uses: dict[int, torch.Tensor] = {}
         for parameter, index in self.uses:
             part = parts.take(parameter).flatten()
-            if index in self._needed:
+            if index in self._needed:  # the step still lacks this weight's square
                 totals[index] = totals[index] + part if index in totals else part
-                first_uses[index] = parameter
+                first_uses[index] = parameter  # the uses run backwards, so the earliest one stays
         sent = [totals.pop(index) for index in self._sent_sizes]
         gradients.update({first_uses[index]: total for index, total in totals.items()})
         return (torch.cat(sent),) if len(sent) > 1 else tuple(sent)

@@ -152,8 +152,8 @@ class Weights:
                 if self._is_aligned(unit, in_bucket):
                     self._units[unit] = in_bucket
                 else:
-                    self._misaligned[unit] = in_bucket
-                    if unit not in before_misaligned:
+                    self._misaligned[unit] = in_bucket  # `mark_filled` copies it from there
+                    if unit not in before_misaligned:  # otherwise it has aligned memory of its own already
                         self._units[unit] = self._aligned_memory(unit)
                 self.has_new_memory |= before is None or before.data_ptr() != self._units[unit].data_ptr()
 
@@ -201,7 +201,7 @@ class Weights:
         for unit in units:
             # They are digested as the master weights that they are made from.
             parts = self.device_parts(unit, version)
-            if parts is None:
+            if parts is None:  # no device has this version, so the host's weights count
                 self.await_arrival()
                 digests.add(unit, (bounds[unit],), {MASTER: self._units[unit]})
             else:
