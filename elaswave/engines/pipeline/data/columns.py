@@ -67,7 +67,8 @@ def layout_of(names: tuple[str, ...], wanted: str, *, is_marked: bool) -> Layout
     # Among names that differ only in case, the exact one wins.
     known = {normalized_name(name): name for name in reversed(names)} | {name: name for name in names}
     candidates: list[tuple[str, tuple[str, ...]]] = [(wanted, ()), (normalized_name(wanted), ())]
-    if wanted == DEFAULT_COLUMNS[0]:
+    text_column, *list_columns = DEFAULT_COLUMNS
+    if wanted == text_column:
         candidates = [("input_ids", ())] if is_marked else []
         candidates += [(COMPLETION, (PROMPT,))] if PROMPT in known else []
         candidates += [(name, ()) for name in DEFAULT_COLUMNS]
@@ -76,9 +77,9 @@ def layout_of(names: tuple[str, ...], wanted: str, *, is_marked: bool) -> Layout
         ]
     for name, companions in candidates:  # a column to train, and those that have a meaning only beside it
         if name in known:
-            meanings = (*companions, *FURTHER_COLUMNS, *WEIGHING_COLUMNS * (name != DEFAULT_COLUMNS[0]))
+            meanings = (*companions, *FURTHER_COLUMNS, *WEIGHING_COLUMNS * (name != text_column))
             further = {x: known[x] for x in meanings if known.get(x, known[name]) != known[name]}
-            return Layout(known[name], further, name in DEFAULT_COLUMNS[1:] or "history" in further)
+            return Layout(known[name], further, expects_lists=name in list_columns or "history" in further)
     return None
 
 

@@ -49,7 +49,7 @@ def has_rows(file: Path, data: Data) -> bool:
 
 
 def rows_of(file: Path, data: Data) -> Iterator[Row]:
-    """Yield the rows of a file, without those that are an empty list and have no prompt."""
+    """Yield what each row of a file trains, with saved chats parsed and instructions as chats; skip empty rows."""
     are_chats_saved = None  # whether chats are saved as strings; only the first row tells, as texts may quote one
     for number, given in enumerate(_columns_by_row(file, data), 1):
         layout = layout_of(tuple(given), data.column, is_marked=bool(marking_columns(given)))

@@ -87,7 +87,7 @@ class PartNames:
         return (self.token, *self.before_blocks) if layer == self.trunk and self.blocks else (layer,)
 
     def listed_blocks(self, layer: str) -> tuple[str, ...]:
-        """Return the blocks in a layer's shell: placeholders, then the layer itself at its index in `places`.
+        """Return the names in the shortened list of blocks in a layer's shell; all but `layer` become placeholders.
 
         A layer that is no block gets one placeholder. Without `places`, every shell lists all blocks.
         """

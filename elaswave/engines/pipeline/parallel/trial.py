@@ -86,7 +86,7 @@ def compare_shards(
 
 
 def _kind_of(name: str, layer: nn.Module, plan: ParallelPlan) -> str:
-    """Return a key that layers alike in modules, flags and styles share; it omits numbers, such as a layer's index."""
+    """Return a key that is equal for layers that need only one trial: they have the same modules, flags and styles."""
     switches = {path: value for path, value in attributes_of(layer).items() if isinstance(value, bool | str)}
     paths = dict((*layer.named_modules(prefix=name), *layer.named_parameters(prefix=name)))
     return repr((layer, switches, [plan.style_of(path) for path in paths]))

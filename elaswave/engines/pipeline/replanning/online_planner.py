@@ -149,7 +149,7 @@ class OnlinePlanner(StragglerDetector):
     def better_plan(self, member: Member) -> Plan | None:
         """Return a faster plan after a member became slow or ceased to be; None if a change is not worth it.
 
-        All members get the same result.
+        All members get the same result. Either way, the new speeds are noted as considered, and reported.
         """
         if member.view is None or self._agreed is None or not have_slowdowns_changed(self.agreed):
             return None
