@@ -69,6 +69,10 @@ def train(config: Config, *, recorder: Recorder | None = None, probe: Probe | No
     from elaswave.run.run_folder import current_run_folder
     from elaswave.state.checkpoint.stored_settings import refuse_unread
 
+    if config.training.epochs:
+        from elaswave.engines.pipeline.data.length import with_steps
+
+        config = with_steps(config, current_run_folder())
     settings = [*unread(config, config.readers), *unread_by_optimizer(config.optimizer)]
     refuse_unread(settings, config, current_run_folder(), _tell_once)
     with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job, refusing_lack_of_memory(config):

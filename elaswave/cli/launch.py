@@ -40,6 +40,7 @@ from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import check_manifest, read_manifest
 from elaswave.state.checkpoint.stored_settings import refuse_unread
 lazy from elaswave.engines.deepspeed.settings import overrides_of
+lazy from elaswave.engines.pipeline.data.length import with_steps
 
 REMEDY_BY_SUFFIX = {
     ".py": "is a script; start it with: elaswave run {options} {file}",
@@ -107,6 +108,9 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         overrides = [*overrides, f"--model.revision={config.model.revision}"]
     present = with_tasks(config, num_present(config))  # the workers warn of switches that lack their data
     preflight.check_config(present)
+    if config.training.epochs:  # so that no worker has to find the steps
+        config = with_steps(config, run)
+        overrides = [*overrides, f"--training.steps={config.training.steps}"]
     check_workers(config, max(arguments.workers, config.elasticity.min_workers))
     overrides = [*overrides, *_resume_override(config)]
     if replay is not None:

@@ -7,7 +7,6 @@ from contextlib import closing
 from pathlib import Path
 
 from elaswave.base import releases
-from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, read_toml
@@ -68,9 +67,7 @@ def check_config(config: Config) -> None:
 
 def _check_source(config: Config, source: Source) -> None:
     """Raise ConfigError unless a source's path leads to files that this user can read."""
-    with sources.naming(source):
-        paths = files.files_of(source.kind, path_or_bundled(source.path), files.EVERY_SPLIT, files.ignore)
-    for path in paths:
+    for path in sources.files_in(config, source, files.EVERY_SPLIT):
         if not os.access(path, os.R_OK):
             why = "cannot be read by this user" if path.exists() else "no such file or folder"
             raise ConfigError(source.key, str(path), why)

@@ -86,7 +86,7 @@ _KINDS = dict(
             gradients=(list[GradientPart], ...),
             samples=(list[SampleSpan], []),
         ),
-        _event_model(Kind.PLACE, EventModel, "step", "sources", "checkpoint", "run"),
+        _event_model(Kind.PLACE, EventModel, "step", "sources", "narrowed", "checkpoint", "run"),
         _event_model(Kind.ERROR, EventModel, "message"),
         _event_model(Kind.FAULT, EventModel, "what", "target_pid", ahead_s=(Seconds, 0.0)),
         _event_model(Kind.JOINED, _WorkerEventModel, "started_ticks", "listeners", "memory"),

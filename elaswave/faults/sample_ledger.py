@@ -31,8 +31,9 @@ def _start_of(record: RunRecord) -> Event:
     """Return a run's first `place` event, with the sources that later ones have added when their data came."""
     places = record.all(Kind.PLACE)
     first, longest = places[0], max(places, key=lambda place: len(place["sources"]))["sources"]
+    narrowed = max((place.get("narrowed") or () for place in places), key=len)
     added = [[*source[:-1], 0] for source in longest[len(first["sources"]) :]]
-    return {**first, "sources": [*first["sources"], *added]}
+    return {**first, "sources": [*first["sources"], *added], "narrowed": narrowed}
 
 
 def _resumed_run(folder: Path, start: Event) -> RunRecord | None:
@@ -66,12 +67,41 @@ def _handed_over(start: Event, counts: list[int], later_start: Event) -> Iterato
         identity: (order, count) for (_, identity, _, order, _), count in zip(start["sources"], counts, strict=True)
     }
     later = {source[1]: source for source in later_start["sources"] if source[1] and source[1] in reached}
-    for name, identity, size, later_order, later_count in later.values():
-        order, count = reached[identity]
+    narrowed = {later_start["sources"][number][0] for number, *_ in later_start["narrowed"]}
+    pairs = [(source, reached[identity]) for identity, source in later.items()]
+    # A source that loses files gets another digest, but keeps its index.
+    for number in sorted({number for number, *_ in (*start["narrowed"], *later_start["narrowed"])}):
+        if number < min(len(counts), len(later_start["sources"])):
+            if (source := later_start["sources"][number])[1] not in later:
+                pairs.append((source, (start["sources"][number][3], counts[number])))
+            yield from _epoch_violations(start, number, counts[number], later_start)
+    for (name, _, size, later_order, later_count), (order, count) in pairs:
         if later_count != count:
             yield f"resumed after step {later_start['step']}: {_difference(name, count, later_count)}"
-        elif later_order != order and count % max(size, 1):
+        elif later_order != order and count % max(size, 1) and name not in narrowed:
             yield f"resumed after step {later_start['step']}: {name} is shuffled anew within an epoch"
+
+
+def _epoch_violations(start: Event, number: int, count: int, later_start: Event) -> Iterator[str]:
+    """Yield how a later run fails to finish a source's epoch, which may only shrink, and only by losing files."""
+    step = later_start["step"]
+    name, _, _, later_order, _ = later_start["sources"][number]
+    identity, unread = _epoch_at(start, number, step, count)
+    later_identity, later_unread = _epoch_at(later_start, number, step + 1, count)
+    if later_unread > unread or (later_unread < unread and later_identity == identity):
+        fate = "trained twice" if later_unread > unread else "lost"
+        left = f"has {later_unread} samples left in its epoch instead of {unread}"
+        yield f"resumed after step {step}: {name} {left}, so {abs(later_unread - unread)} are {fate}"
+    if unread and later_order != start["sources"][number][3]:
+        yield f"resumed after step {step}: {name} is shuffled anew within an epoch"
+
+
+def _epoch_at(start: Event, number: int, step: int, count: int) -> tuple[str, int]:
+    """Return the digest that a source has in a step of a run, and what is left of its epoch after `count` samples."""
+    _, identity, size, *_ = start["sources"][number]
+    states = [state for index, first_step, *state in start["narrowed"] if index == number and first_step <= step]
+    identity, size, end = states[-1] if states else (identity, size, 0)
+    return identity, end - count if count < end else (end - count) % max(size, 1)
 
 
 def _difference(name: str, count: int, start: int) -> str:

@@ -17,10 +17,17 @@ from elaswave.core.member import Member
 from elaswave.core.step import exchange_reports
 from elaswave.engines.pipeline.data.dataset import Dataset, named_tasks, split_data, tasks_in
 from elaswave.engines.pipeline.data.files import Tell
-from elaswave.engines.pipeline.data.job_files import job_files, list_path, missing_lines, missing_sources, with_tasks
+from elaswave.engines.pipeline.data.job_files import (
+    job_files,
+    list_path,
+    missing_lines,
+    missing_sources,
+    unmatched_lines,
+    with_tasks,
+)
 from elaswave.engines.pipeline.data.listing import briefly
-from elaswave.engines.pipeline.data.position import resumed_schedule
-from elaswave.engines.pipeline.data.sample_schedule import Part, Tasks, schedule_samples
+from elaswave.engines.pipeline.data.part import Part
+from elaswave.engines.pipeline.data.sample_schedule import Tasks, schedule_samples
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles.model import ModelHandle
 from elaswave.errors import ConfigError
@@ -28,6 +35,8 @@ from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Placed
 from elaswave.run.events import Severity
 from elaswave.run.telling import tell, tell_warning
+lazy from elaswave.engines.pipeline.data.plan import check_epochs, describe_plan
+lazy from elaswave.engines.pipeline.data.position import resumed_schedule
 
 POLL_S = 1.0
 REMINDER_S = 3600.0
@@ -115,18 +124,32 @@ class LaterData:
 
     def _tell(self) -> None:
         """Record the sources that have come, for the audit of samples, and remind the user of those that have not."""
-        recorder = self._member.recorder
+        member, recorder = self._member, self._member.recorder
         num_tasks = self._open.files.num_tasks
         if self._num_recorded < num_tasks:
             self._num_recorded = num_tasks
             sample_schedule = self._model.batches.sample_schedule
             step, sources = sample_schedule.origin.step, sample_schedule.sources()
             emit = partial(tell, recorder) if self._lines else recorder.emit
-            message, severity = "; ".join(self._lines), Severity.INFO if self._lines else None
-            emit(Placed, step=step, sources=sources, checkpoint="", run="", message=message, severity=severity)
+            message = "; ".join([*self._lines, describe_plan(sample_schedule)]) if self._lines else ""
+            severity = Severity.INFO if self._lines else None
+            narrowed = sample_schedule.narrowed()
+            emit(
+                Placed,
+                step=step,
+                sources=sources,
+                narrowed=narrowed,
+                checkpoint="",
+                run="",
+                message=message,
+                severity=severity,
+            )
+        if member.step == self._model.batches.sample_schedule.origin.step and num_tasks == len(self._open.tasks):
+            for line in unmatched_lines(member.config, self._open.files):
+                tell_warning(recorder, line)
         if num_tasks < len(self._open.tasks) and self._reminder.passed():
             self._reminder = Deadline(REMINDER_S)
-            for line in missing_lines(self._member.config):
+            for line in missing_lines(member.config):
                 tell_warning(recorder, line)
 
     def _opening(self) -> Future[OpenTasks]:
@@ -169,9 +192,9 @@ class LaterData:
         batches = self._model.batches
         origin = batches.sample_schedule.origin
         sample_schedule = schedule_samples(batches.sample_schedule.config, opened.tasks, origin)
-        batches.sample_schedule = resumed_schedule(
-            sample_schedule, origin, member.checkpoints.origin or Path(), (), has_data=False
-        )
+        resumed = resumed_schedule(sample_schedule, origin, member.checkpoints.origin or Path(), (), has_data=False)
+        check_epochs(resumed)
+        batches.sample_schedule = resumed
         batches.read_from(opened.dataset)
         self._model.evaluate_on(opened.held_out)
         self._open = opened

@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import NonNegativeInt, TypeAdapter
 
 from elaswave.base import redaction
+from elaswave.base.splitmix import mix
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
 from elaswave.state import weight_shards
@@ -28,11 +29,53 @@ MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
 """Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
 REPORTED = ("data", "training", "optimizer")
 """Sections whose other settings may be changed; the user is told that the bits will differ."""
-WITHOUT_EFFECT = tuple(("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split"))
+WITHOUT_EFFECT = tuple(
+    ("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split", "max_epochs")
+)
 """Settings of these sections that change no bit, unless they change the identity of the data, too."""
 VALUE_CHARACTERS_MAX = 300  # a longer list is told by its first change
 
 type FileDigests = tuple[str, str, str]  # a file's name, a digest of some blocks, and one of all its bytes or none
+type SampleRange = tuple[int, int, int]  # the first sample, the one behind the last, and the offset of the first
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FileLayout:
+    """Where a source's samples lie in its files, counted in tokens, or in rows if `sample_length` is 0.
+
+    Attributes:
+        lengths: of each file; none if they are unknown, or samples mix the files.
+        trained: the length of all that is not held out.
+        num_masks: the files behind the others that only say which tokens are targets.
+    """
+
+    lengths: tuple[NonNegativeInt, ...] = ()
+    trained: NonNegativeInt = 0
+    sample_length: NonNegativeInt = 0
+    num_masks: NonNegativeInt = 0
+
+    @property
+    def stride(self) -> int:
+        return self.sample_length or 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Narrowing:
+    """The epoch in which a source has last lost files to `exclude`. It had `size` samples.
+
+    Attributes:
+        ranges: those of its samples that remain, with their offsets in the remaining files.
+        start: the source's count at which an epoch of only these would have begun.
+    """
+
+    epoch: NonNegativeInt
+    size: NonNegativeInt
+    ranges: tuple[SampleRange, ...]
+    start: int
+
+    @property
+    def end(self) -> int:
+        return self.start + sum(stop - first for first, stop, _ in self.ranges)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +87,7 @@ class SourcePosition:
         seed, slot: select its order: `training.seed`, and its position in the blend that first had it, if any.
         count: the samples that were read, in all epochs.
         files: those that a config's source has; none in older checkpoints.
+        narrowing: None unless it has lost files to `exclude` since it was begun.
     """
 
     name: str = ""
@@ -53,6 +97,13 @@ class SourcePosition:
     slot: int | None = None
     count: NonNegativeInt = 0
     files: tuple[FileDigests, ...] = ()
+    layout: FileLayout = FileLayout()
+    narrowing: Narrowing | None = None
+
+    @property
+    def key(self) -> int:
+        """Selects the permutations of its epochs."""
+        return self.seed if self.slot is None else mix(self.seed) ^ self.slot
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,7 +206,7 @@ class Manifest:
         Their files may be made at any time, so no identity tells that. A resume compares each source that was begun.
         """
         stored = settings_in(self.config)["data"]
-        has_paths = any(switch.get("path") or "blend" in switch for switch in data["switches"])
+        has_paths = any(switch.get("path") or switch.keys() & {"blend", "files"} for switch in data["switches"])
         return has_paths and bool(self.place.sources) and stored == data
 
     def has_corpus(self, identity: str, config: Config) -> bool:

@@ -66,3 +66,15 @@ def test_a_source_whose_data_comes_later_is_audited_from_its_first_sample(tmp_pa
     with (folder / "events/a.jsonl").open("a") as events:
         print(json.dumps(WORKER | later), file=events)
     assert len(audit_samples(read_record(folder))[1]) == violations
+
+
+@pytest.mark.parametrize(
+    ("count", "end", "told"),
+    [(7, 80, ""), (0, 80, "goes on after 0 samples instead of 7"), (7, 103, "96 samples left in its epoch")],
+)
+def test_a_source_that_has_lost_files_must_finish_its_epoch(runs: Path, count, end, told):
+    events = write(runs / "branch", 2, {"less": count}, [[(0, count, 9)]], "trunk") / "events/a.jsonl"
+    narrowed = f'"narrowed": [[0, 3, "less", 75, {end}]], "sources"'
+    events.write_text(events.read_text().replace('"sources"', narrowed))
+    violations = audit_samples(read_record(runs / "branch"))[1]
+    assert [told in text for text in violations] == [True] * bool(told)

@@ -4,6 +4,7 @@ import hashlib
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import accumulate
 from pathlib import Path
@@ -22,15 +23,16 @@ from elaswave.engines.pipeline.data.blend import Blend
 from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.data.contents import DIGEST_BLOCK_TOKENS, DIGEST_BLOCKS, digest_of, file_digests
 from elaswave.engines.pipeline.data.files import Tell, ignore
-from elaswave.engines.pipeline.data.held_out import Subset, hold_out
 from elaswave.engines.pipeline.data.job_files import JobFiles, key_of, list_files, with_tasks
 from elaswave.engines.pipeline.data.known_files import FileArray
 from elaswave.engines.pipeline.data.listing import Listing
 from elaswave.engines.pipeline.data.microbatch import SampleIds, permute
-from elaswave.engines.pipeline.data.sample_schedule import Part, Tasks
+from elaswave.engines.pipeline.data.part import Part
+from elaswave.engines.pipeline.data.sample_schedule import Tasks
 from elaswave.engines.pipeline.data.sources import (
     check_size,
     check_vocabulary,
+    choice_of,
     document_end,
     held_out_sources,
     num_samples,
@@ -43,6 +45,8 @@ from elaswave.engines.pipeline.data.tokens import stdlib_text
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
 from elaswave.engines.pipeline.models.gpt import MASK
 from elaswave.errors import ConfigError
+from elaswave.state.checkpoint.manifests import FileLayout
+lazy from elaswave.engines.pipeline.data.held_out import Subset, hold_out
 lazy from elaswave.engines.pipeline.models.huggingface import check_document_masking
 
 NAMED_FILES_MAX = 50_000  # of which a checkpoint has the digests one by one
@@ -75,6 +79,7 @@ class TokenDataset:
     """A stream of tokens cut into samples. Each begins with the token that is the last target of the sample before."""
 
     repeatable = True
+    layout = FileLayout()
 
     def __init__(self, tokens: np.ndarray | FileArray | Shards, sequence_length: int, vocabulary: int) -> None:
         self._tokens = tokens
@@ -87,7 +92,7 @@ class TokenDataset:
 
     def sample(self, index: int) -> torch.Tensor:
         """Return sample `index` as `sequence_length + 1` tokens: the inputs, and the last next-token target."""
-        start = index * self.sequence_length
+        start = int(index * self.sequence_length)  # see `SampleIds` for a fraction
         tokens = self._tokens[start : start + self.sequence_length + 1].astype(np.int64)
         check_vocabulary(tokens, self._vocabulary)
         return torch.from_numpy(tokens)
@@ -109,7 +114,7 @@ class LabeledTokenDataset(TokenDataset):
 
     def sample(self, index: int) -> torch.Tensor:
         """Return the tokens and the labels of a sample, (2, `sequence_length + 1`)."""
-        start = index * self.sequence_length
+        start = int(index * self.sequence_length)
         labels = self._labels(slice(start, start + self.sequence_length + 1))
         return torch.stack([super().sample(index), torch.from_numpy(labels)])
 
@@ -211,10 +216,20 @@ def tasks_in(dataset: Dataset) -> Tasks:
             in_order = getattr(source, "in_order", False)
             name = f"the stream {identity}" if in_order else f"the data set of {len(source):,} samples"
             part = Part(name, identity + "+" * uses[identity], len(source), first_sample, weight, in_order)
-            tasks.setdefault(start, []).append(part)
+            tasks.setdefault(start, []).append(part._replace(layout=_layout_of(source)))
             uses[identity] += 1
             first_sample += len(source)
     return tasks
+
+
+def _layout_of(dataset: Dataset) -> FileLayout:
+    """Return where the trained samples of a source lie in its files."""
+    if isinstance(dataset, TokenDataset | RowDataset):
+        return dataset.layout
+    whole = getattr(dataset, "whole", None)
+    if not isinstance(whole, TokenDataset):  # other data holds out a random choice
+        return FileLayout()
+    return replace(whole.layout, trained=len(dataset) * whole.sequence_length + 1)
 
 
 def named_tasks(tasks: Tasks, config: Config, files: JobFiles) -> Tasks:
@@ -229,6 +244,8 @@ def named_tasks(tasks: Tasks, config: Config, files: JobFiles) -> Tasks:
                 setting=source.key if source.path else source.kind_key,
                 files=digests.get(key_of(config, source), ()),
                 is_probed=source.kind == "tokens" or part.size > samples_digested,
+                exclude=source.exclude,
+                max_epochs=source.max_epochs,
             )
             for part, source in zip(tasks[start], sources, strict=True)
         ]
@@ -297,9 +314,11 @@ def _first_uses(tasks: Iterable[Sequence[Source]]) -> dict[Source, Source]:
     """Return for each source the one that is opened and evaluated: of parts of blends, the first with its files."""
     firsts: dict[object, Source] = {}
     return {
-        source: firsts.setdefault(source if source.weight is None else (source.kind, source.path), source)
+        source: firsts.setdefault(
+            source if source.weight is None else (source.kind, source.path, choice_of(source)), source
+        )
         for task in tasks
-        for source in task
+        for x in task
     }
 
 
@@ -378,14 +397,31 @@ def _open(config: Config, source: Source, number: int, tell: Tell, listing: List
         dataset = call_factory(source.kind_key, source.kind, SOURCE_FACTORIES[source.kind], config, number)
     elif source.kind == "masked":
         dataset = _open_masked(model)
-    elif isinstance(tokens := open_source(config, source, tell, listing), Rows):
-        return RowDataset(tokens, model.vocabulary)
-    elif isinstance(tokens, Shards) and tokens.masks:
-        return LabeledTokenDataset(tokens, model.sequence_length, model.vocabulary)
     else:
-        return TokenDataset(tokens, model.sequence_length, model.vocabulary)
+        return _open_tokens(config, source, tell, listing)
     check_size(config, source, len(dataset), f"{len(dataset)} samples")
     return dataset
+
+
+def _open_tokens(config: Config, source: Source, tell: Tell, listing: Listing | None) -> Dataset:
+    """Open a source of tokens or rows, with the layout of its files."""
+    length, vocabulary = config.model.sequence_length, config.model.vocabulary
+    lengths = list[int]()
+    tokens = open_source(config, source, tell, listing, lengths)
+    if isinstance(tokens, Rows):
+        rows = RowDataset(tokens, vocabulary)
+        if tokens.sample_ends is None:
+            counts = np.diff(tokens.index[:, 0].searchsorted([*accumulate(lengths, initial=0)])).tolist()
+            rows.layout = FileLayout(lengths=tuple(counts), trained=len(rows))
+        return rows
+    if isinstance(tokens, Shards) and tokens.masks:
+        stream = LabeledTokenDataset(tokens, length, vocabulary)
+    else:
+        stream = TokenDataset(tokens, length, vocabulary)
+    if listing is not None:
+        masks = len(listing.masks)
+        stream.layout = FileLayout(lengths=tuple(lengths), trained=len(tokens), sample_length=length, num_masks=masks)
+    return stream
 
 
 def _open_custom(config: Config, source: str) -> Dataset:

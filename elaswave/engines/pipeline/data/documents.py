@@ -19,6 +19,7 @@ CUTS_TRIED = 32  # before the piece is made longer
 BATCH_CHARACTERS = 1 << 21
 BATCH_PIECES_MAX = 1 << 14
 PLACEHOLDER = (1 << 32) - 1  # an id that no token has
+END_OF_DOCUMENT: Sequence[int] = range(0)
 
 
 class Piece(NamedTuple):
@@ -33,6 +34,7 @@ def encode_documents(tokenizer: Any, documents: Iterable[Iterable[str]], end: in
     """Yield the tokens of documents, each given as consecutive parts of its text.
 
     A document gets what the tokenizer puts around a text, and ends with one token `end`. Empty ones are left out.
+    Behind each comes `END_OF_DOCUMENT`, which has no tokens.
     """
     opening, closing = _tokens_around_text(tokenizer)
     if end is not None and closing[-1:] != [end]:
@@ -48,6 +50,8 @@ def encode_documents(tokenizer: Any, documents: Iterable[Iterable[str]], end: in
             if piece.is_last and last_token is not None:
                 yield closing[:-1] if last_token == end else closing
                 last_token = None
+            if piece.is_last:
+                yield END_OF_DOCUMENT
 
 
 def encode_completions(

@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from elaswave.config.suffixes import (
     COMPRESSIONS,
@@ -25,6 +26,7 @@ from elaswave.engines.pipeline.data import splits
 from elaswave.engines.pipeline.data.splits import DESCRIPTION, FEW, NAME_THE_FILES, TRAIN, is_companion
 from elaswave.engines.pipeline.data.token_folders import corpus_among, in_words
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.data.chosen_files import listed_files, without_excluded
 lazy from elaswave.engines.pipeline.data.text_files import is_text, wrapper_format
 
 Tell = Callable[[str], None]
@@ -45,24 +47,40 @@ def ignore(line: str) -> None:
     """Tell nobody."""
 
 
-def files_of(source: str, path: Path, split: str, tell: Tell) -> list[Path]:
-    """Return the files of a split of the data at `path`, in order of their names.
+class Choice(NamedTuple):
+    """A source's settings `files` and `exclude`."""
+
+    files: str | tuple[str, ...] = ""
+    exclude: tuple[str, ...] = ()
+
+
+WHOLE_PATH = Choice()
+
+
+def files_of(
+    source: str, path: Path, split: str, tell: Tell, choice: Choice = WHOLE_PATH, excluded: list[Path] | None = None
+) -> list[Path]:
+    """Return the files of a split of the data at `path`, in order of their names, or those of a list in its order.
 
     Args:
         split: `TRAIN`, `EVERY_SPLIT`, the name of a held-out split, or empty for files that must be of one.
+        excluded: gets the files that the `choice` leaves out.
     """
-    # Megatron names the prefix of its two files, and puts its cache into a folder of that very name.
-    is_prefix = not path.exists() or (path.is_dir() and Path(f"{path}.idx").exists())
-    if source == "tokens" and is_prefix and Path(f"{path}.bin").exists():
-        path = Path(f"{path}.bin")
-    found = _found_at(source, path)
+    if choice.files:
+        found = listed_files(path, choice.files, choice.exclude, lambda x: _found_at(source, _completed(source, x)))
+    else:
+        path = _completed(source, path)
+        found = _found_at(source, path)
+    if choice.exclude:
+        found = without_excluded(path, found, choice.exclude, tell, [] if excluded is None else excluded)
     if source == "text" and _are_tables(found):
         source = "datasets"
-    files = found if found == [path] else _data_among(source, found, path, tell)
+    files = found if found == [path] or (choice.files and len(found) == 1) else _data_among(source, found, path, tell)
     if split == EVERY_SPLIT:
         return files
     root = path if path.is_dir() else Path(os.path.commonpath({file.parent for file in files}))
-    by_split = _by_split(source, files, path, root, split)
+    # Who lists a file means it, whatever its name says.
+    by_split = {"": files} if choice.files and split == TRAIN else _by_split(source, files, path, root, split)
     kept = set(splits.trained_files(by_split, path) if split == TRAIN else splits.held_out_files(by_split, split, path))
     chosen = [file for file in files if file in kept]
     unread = _unread(source, found, {file for group in by_split.values() for file in group})
@@ -71,6 +89,13 @@ def files_of(source: str, path: Path, split: str, tell: Tell) -> list[Path]:
     if left_out and split == TRAIN:
         tell(f"leaves out {'; '.join(left_out)}")
     return chosen
+
+
+def _completed(source: str, path: Path) -> Path:
+    """Return the file of tokens that a prefix of Megatron names, or else the path."""
+    # Megatron puts its cache into a folder of that very name.
+    is_prefix = not path.exists() or (path.is_dir() and Path(f"{path}.idx").exists())
+    return Path(f"{path}.bin") if source == "tokens" and is_prefix and Path(f"{path}.bin").exists() else path
 
 
 def _found_at(source: str, path: Path) -> list[Path]:

@@ -47,7 +47,7 @@ class Subset:
         return self.whole.batch(SampleIds(indices, ids.seed, ids.first) if isinstance(ids, SampleIds) else indices)
 
     def _index_in_whole(self, index: int) -> int:
-        position = self._positions[index]
+        position = self._positions.start + index
         return permute(position, len(self.whole), SPLIT_KEY) if self._is_shuffled else position
 
 

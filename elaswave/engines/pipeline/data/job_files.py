@@ -26,10 +26,11 @@ from elaswave.config.training import Source, tasks_of
 from elaswave.engines.pipeline.data.contents import digest_of
 from elaswave.engines.pipeline.data.known_files import KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
-from elaswave.engines.pipeline.data.sources import check_untrained, file_sources, naming
+from elaswave.engines.pipeline.data.sources import check_untrained, choice_of, file_sources, naming
 from elaswave.engines.pipeline.data.splits import TRAIN
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.errors import ConfigError, DeadlineExceeded
+lazy from elaswave.config.file_lists import is_excluded, listed_paths
 lazy from elaswave.engines.pipeline.data.sample_schedule import STILL_MISSING
 lazy from elaswave.engines.pipeline.models.hub import TOKENIZER_FILE
 lazy from elaswave.engines.pipeline.models.tokenizer import files_beside
@@ -55,7 +56,9 @@ class JobFiles:
 
 
 def key_of(config: Config, source: Source) -> str:
-    return f"{source.kind} {_split_of(config, source)} {path_or_bundled(source.path)}"
+    choice = choice_of(source)
+    digest = f" {hashlib.sha256(ascii(choice).encode()).hexdigest()[:16]}" if any(choice) else ""
+    return f"{source.kind} {_split_of(config, source)} {path_or_bundled(source.path)}{digest}"
 
 
 def _split_of(config: Config, source: Source) -> str:
@@ -72,8 +75,17 @@ def missing_sources(config: Config) -> dict[Source, int]:
     """Return the sources of switches whose paths lead to nothing yet, each with the number of tasks before its own."""
     tasks = list(tasks_of(config.data).values())
     later = {source: number for number, task in enumerate(tasks) if number for source in task}
-    missing = set(filter(_is_missing, {source.path for source in later if source.kind in FILE_SOURCES}))
-    return {source: number for source, number in later.items() if source.path in missing}
+    missing = set(filter(_is_missing, {x.path for x in later if x.kind in FILE_SOURCES and not x.files}))
+    return {x: number for x, number in later.items() if (_fault_of_list(x) if x.files else x.path in missing)}
+
+
+def _fault_of_list(source: Source) -> str:
+    """Say why a source's `files` don't all lead to something yet; empty if they do."""
+    try:
+        listed_paths(source.key, source.files, source.exclude)
+    except ConfigError as error:
+        return f"{error.value}: {error.remedy}; "
+    return ""
 
 
 def _is_missing(name: str) -> bool:
@@ -96,10 +108,22 @@ def missing_lines(config: Config) -> list[str]:
     lines = []
     for source in list(reversed(sources.values()))[:SOURCES_SHOWN]:
         path = Path(source.path)
-        guess = did_you_mean(path.stem, (other.stem for other in path.parent.glob("*")))
+        others = (other.stem for other in path.parent.glob("*"))
+        guess = _fault_of_list(source) if source.files else did_you_mean(path.stem, others)
         remedy = "unless they are there when the switch is due, the job saves and ends"
         lines.append(f"{source.key} = {source.path!r}: has no files yet; {guess}{remedy}")
     return lines
+
+
+def unmatched_lines(config: Config, files: JobFiles) -> list[str]:
+    """Return a warning for the first few entries of `exclude` that have left out no file."""
+    entries = dict.fromkeys(entry for source in file_sources(config) for entry in source.exclude)
+    excluded = [name for listing in files.listings.values() for name in listing.excluded]
+    unmatched = [entry for entry in entries if not any(is_excluded(name, [entry]) for name in excluded)]
+    remedy = "unless that file was deleted, correct the entry"
+    return [
+        f"exclude has {entry!r}, which names no file of its sources; {remedy}" for entry in unmatched[:SOURCES_SHOWN]
+    ]
 
 
 def job_files(config: Config, run_folder: Path | None, earlier: JobFiles | None = None) -> JobFiles:
@@ -155,7 +179,9 @@ def list_files(config: Config, earlier: JobFiles | None = None) -> JobFiles:
     def list_one(source: Source) -> Listing:
         with naming(source):
             path = path_or_bundled(source.path)
-            listing = listing_of(source.kind, path, _split_of(config, source), WHOLE_BYTES // len(new))
+            listing = listing_of(
+                source.kind, path, _split_of(config, source), WHOLE_BYTES // len(new), choice_of(source)
+            )
         if source.kind == "tokens" and not source.is_held_out:  # one worker reads these megabytes for all
             with suppress(ValueError, OSError):  # told when the source is opened
                 return replace(listing, digest=digest_of(Shards(listing, config.data.dtype)))

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from elaswave.engines.pipeline.data.files import Tell, files_of
+from elaswave.engines.pipeline.data.files import WHOLE_PATH, Choice, Tell, files_of
 from elaswave.engines.pipeline.data.known_files import KnownFile, know
 from elaswave.engines.pipeline.data.token_folders import mask_of
 from elaswave.errors import ConfigError
@@ -26,25 +26,28 @@ class Listing:
         masks: by the name of a file of tokens, the one that says which of them are targets.
         notes: what the user is to be told of the choice of these files.
         digest: that of its tokens, if it is known without reading them again.
+        excluded: the files that `exclude` has left out.
     """
 
     files: tuple[KnownFile, ...]
     masks: Mapping[str, KnownFile] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     digest: str = ""
+    excluded: tuple[str, ...] = ()
 
 
-def listing_of(source: str, path: Path, split: str, whole_bytes: int = 0) -> Listing:
+def listing_of(source: str, path: Path, split: str, whole_bytes: int = 0, choice: Choice = WHOLE_PATH) -> Listing:
     """List the files that `files_of` chooses. One that has at most an equal share of `whole_bytes` is read whole."""
-    notes = list[str]()
+    notes, excluded = list[str](), list[Path]()
     try:
-        paths = files_of(source, path, split, notes.append)
+        paths = files_of(source, path, split, notes.append, choice, excluded)
         masks = {str(file): mask for file in paths if source == "tokens" and (mask := mask_of(file))}
         digest = partial(know, whole_bytes_max=whole_bytes // (len(paths) + len(masks)))
         with ThreadPoolExecutor(READING_THREADS) as threads:
             apply = threads.map if len(paths) > 1 else map
             files = tuple(apply(digest, paths))
-            return Listing(files, dict(zip(masks, apply(digest, masks.values()), strict=True)), tuple(notes))
+            known_masks = dict(zip(masks, apply(digest, masks.values()), strict=True))
+        return Listing(files, known_masks, tuple(notes), excluded=tuple(map(str, excluded)))
     except ConfigError:
         raise
     except (OSError, ValueError) as error:

@@ -16,7 +16,8 @@ class SampleIds(tuple[int, ...]):
     """The ids of a micro-batch's samples, with the keys for their random draws.
 
     The run has read `first` samples before, so each epoch has other random draws. `in_dataset` has the same
-    samples by their indices in the data set, if those are other numbers.
+    samples by their indices in the data set, if those are other numbers. In a stream of tokens, such an index may be a
+    `Fraction`: after `exclude`, a begun epoch's samples lie between those of the remaining files.
     """
 
     seed: int
@@ -48,12 +49,16 @@ def shuffled_index(seed: int, position: int, num_samples: int) -> int:
 
 def permute(index: int, size: int, key: int) -> int:
     """Return the image of `index` under the pseudo-random permutation of range(size) that `key` selects."""
-    half_bits = max(1, ((size - 1).bit_length() + 1) // 2)
+    half_bits = half_bits_of(size)
     # The network permutes a larger range, so it is applied again until the result is below `size`.
     while True:
         index = _feistel(index, half_bits, key)
         if index < size:
             return index
+
+
+def half_bits_of(size: int) -> int:
+    return max(1, ((size - 1).bit_length() + 1) // 2)
 
 
 def _feistel(value: int, half_bits: int, key: int) -> int:

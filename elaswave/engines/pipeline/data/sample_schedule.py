@@ -6,42 +6,23 @@ A resume begins one at the checkpoint's data position, by the same function, so 
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate, chain, repeat
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
-from elaswave.base.splitmix import mix
 from elaswave.config import ENDLESS, Config
 from elaswave.config.ramp import Ramp, ramp_of
 from elaswave.engines.pipeline.data.blend import Shares
 from elaswave.engines.pipeline.data.microbatch import SampleIds, shuffled_index
+from elaswave.engines.pipeline.data.part import Part
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint.manifests import DataPosition, FileDigests, SourcePosition
+from elaswave.state.checkpoint.manifests import DataPosition, SourcePosition
+lazy from elaswave.engines.pipeline.data.narrowed_order import NarrowedOrder
+lazy from elaswave.engines.pipeline.data.narrowing import narrow
 
 STILL_MISSING = "has no files, and its switch is due; make them or correct the path, and resume"
-
-
-class Part(NamedTuple):
-    """A source as one task has it; `SourcePosition` describes the other attributes.
-
-    Attributes:
-        start: the index of its first sample in the data set that has all tasks.
-        weight: None unless the task is a blend.
-        setting: the key that names it in the config; empty for a script's data set.
-        is_probed: its identity may miss a change of its files.
-    """
-
-    name: str
-    identity: str
-    size: int
-    start: int = 0
-    weight: float | None = None
-    in_order: bool = False
-    setting: str = ""
-    files: tuple[FileDigests, ...] = ()
-    is_probed: bool = False
-
 
 Tasks = Mapping[int, Sequence[Part]]
 """The parts of each task, by its first step, or by the tokens before it if the config's switches count these.
@@ -56,14 +37,14 @@ class _Reader(NamedTuple):
     Attributes:
         number: the index of its source in the data position.
         lead: by how many samples the source is ahead of a training that had this blend from its start.
-        key: selects the order of its samples.
+        index_of: gives the sample that is read after so many others.
         first_id: the id of its first sample. Ids key dropout, and count the sources in the order of their first use.
     """
 
     part: Part
     number: int
     lead: int
-    key: int
+    index_of: Callable[[int], int]
     first_id: int
 
 
@@ -86,20 +67,29 @@ class Phase:
 def _begin_phase(position: DataPosition, parts: Sequence[Part], seed: int) -> Phase:
     """Let each part go on where its source is; one that the data position lacks begins with its first sample."""
     sources = list(position.sources)
+    if any(part.exclude for part in parts) or any(source.narrowing for source in sources):
+        sources = narrow(sources, parts)
     numbers = {source.identity: number for number, source in enumerate(sources)}
     for slot, part in enumerate(parts):
         if (number := numbers.setdefault(part.identity, len(sources))) == len(sources):
             sources.append(SourcePosition(identity=part.identity, slot=None if part.weight is None else slot))
-        sources[number] = replace(sources[number], name=part.name, size=part.size, seed=seed, files=part.files)
+        source = replace(sources[number], name=part.name, seed=seed, files=part.files, layout=part.layout)
+        # Samples of another length are other samples.
+        sources[number] = source if source.size == part.size else replace(source, size=part.size, narrowing=None)
     first_ids = list(accumulate((source.size for source in sources), initial=0))
     shares = Shares([part.weight or 1 for part in parts])
     readers = []
     for part, usual_count in zip(parts, shares.counts_at(position.samples), strict=True):
         number = numbers[part.identity]
         source = sources[number]
-        key = seed if source.slot is None else mix(seed) ^ source.slot
-        readers.append(_Reader(part, number, source.count - usual_count, key, first_ids[number]))
+        readers.append(_Reader(part, number, source.count - usual_count, _order_of(source, part), first_ids[number]))
     return Phase(replace(position, sources=tuple(sources)), shares, tuple(readers))
+
+
+def _order_of(source: SourcePosition, part: Part) -> Callable[[int], int]:
+    if source.narrowing:
+        return cast("Callable[[int], int]", NarrowedOrder(source).index)  # see `SampleIds` for its fractions
+    return int if part.in_order else partial(shuffled_index, source.key, num_samples=part.size)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,6 +131,21 @@ class SampleSchedule:
             for source, count in zip(self.phases[-1].position.sources, counts, strict=False)
         ]
 
+    def narrowed(self) -> list[tuple[int, int, str, int, int]] | None:
+        """Return the value of `Placed.narrowed`."""
+        numbers = {number for number, source in enumerate(self.phases[-1].position.sources) if source.narrowing}
+        return [
+            (number, step, source.identity, source.size, source.narrowing.end if source.narrowing else 0)
+            for step, phase in zip(self.first_steps, self.phases, strict=False)
+            for number, source in enumerate(phase.position.sources)
+            if number in numbers
+        ] or None
+
+    @property
+    def has_plan(self) -> bool:
+        """Whether its sources are a config's files, or have `max_epochs`."""
+        return any(part.files or part.max_epochs for part in chain.from_iterable(self.tasks.values()))
+
     def micro_batches(self, step: int) -> int:
         return self.ramp.batch_of(step)[1] // self.config.training.micro_batch_size
 
@@ -160,9 +165,9 @@ class SampleSchedule:
         """Return the samples of a micro-batch; any worker gets the same ones, at any time."""
         first, draws = self._draws(step, micro_batch)
         ids, indices = [], []
-        for (part, _, _, key, first_id), count in draws:
-            index = count if part.in_order else shuffled_index(key, count, part.size)
-            ids.append(first_id + index)
+        for (part, _, _, index_of, first_id), count in draws:
+            index = index_of(count)
+            ids.append(first_id + int(index))
             indices.append(part.start + index)
         samples = SampleIds(ids, self.seed, first)
         if indices != ids:

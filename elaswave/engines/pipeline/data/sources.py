@@ -11,15 +11,15 @@ from elaswave.base.formatting import counted
 from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import Source
-from elaswave.engines.pipeline.data.files import Tell, files_of, ignore
-from elaswave.engines.pipeline.data.listing import Listing
-from elaswave.engines.pipeline.data.packing import pack
+from elaswave.engines.pipeline.data.files import Choice, Tell, files_of, ignore
+from elaswave.engines.pipeline.data.listing import Listing, listing_of
 from elaswave.engines.pipeline.data.splits import TRAIN
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.token_folders import in_words
 from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.data.packing import pack
 lazy from elaswave.engines.pipeline.models import hub
 lazy from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokenizer
 
@@ -37,7 +37,7 @@ def held_out_sources(config: Config) -> list[Source]:
     if data.held_out_path:
         return [Source("data.held_out_path", "data.source", data.source, data.held_out_path, is_held_out=True)]
     with_files = [source for source in trained_sources(config) if source.kind in FILE_SOURCES]
-    by_path = {source.path: source._replace(is_held_out=True) for source in with_files}
+    by_path = {(source.path, choice_of(source)): source._replace(is_held_out=True) for source in with_files}
     return list(by_path.values()) if data.held_out_split else []
 
 
@@ -46,8 +46,16 @@ def file_sources(config: Config) -> list[Source]:
     return [source for source in (*trained_sources(config), *held_out_sources(config)) if source.kind in FILE_SOURCES]
 
 
+def choice_of(source: Source) -> Choice:
+    return Choice(source.files, source.exclude)
+
+
 def read_source(
-    config: Config, source: Source, tell: Tell = ignore, listing: Listing | None = None
+    config: Config,
+    source: Source,
+    tell: Tell = ignore,
+    listing: Listing | None = None,
+    lengths: list[int] | None = None,
 ) -> tuple[Tokens, Sequence[Path]]:
     """Return the tokens of one source, before they are fitted to the samples' length, and its files."""
     has_tokenizer = source.kind in ("text", "datasets") or (source.kind == "stdlib" and uses_model_tokenizer(config))
@@ -55,13 +63,24 @@ def read_source(
     path = path_or_bundled(source.path or source.kind)
     split = data.held_out_split if source.is_held_out else TRAIN
     with naming(source):
+        if listing is None and source.kind in FILE_SOURCES:
+            listing = listing_of(source.kind, path, split, choice=choice_of(source))
         return open_tokens(
-            source.kind, path, data, split=split, listing=listing, model_folder=_folder_of(config), tell=tell
+            source.kind, path, data, listing=listing, model_folder=_folder_of(config), tell=tell, lengths=lengths
         )
 
 
-def open_source(config: Config, source: Source, tell: Tell = ignore, listing: Listing | None = None) -> Tokens:
-    """Open the tokens of one source of a completed config; raise ConfigError if it can't be trained or evaluated."""
+def open_source(
+    config: Config,
+    source: Source,
+    tell: Tell = ignore,
+    listing: Listing | None = None,
+    lengths: list[int] | None = None,
+) -> Tokens:
+    """Open the tokens of one source of a completed config; raise ConfigError if it can't be trained or evaluated.
+
+    `lengths` gets the number of tokens in each file.
+    """
 
     def tell_of_source(line: str) -> None:
         tell(f"{source.key} = {source.path or source.kind!r}: {line}")
@@ -69,7 +88,7 @@ def open_source(config: Config, source: Source, tell: Tell = ignore, listing: Li
     data = config.data
     length = config.model.sequence_length
     scan = SCAN_TOKENS * SCANNED_SOURCES // max(SCANNED_SOURCES, len(data.blend))
-    tokens, files = read_source(config, source, tell_of_source, listing)
+    tokens, files = read_source(config, source, tell_of_source, listing, lengths)
     if isinstance(tokens, Rows):
         tokens = _fitted(tokens, length, tell_of_source)
         if data.document_masking and tokens.num_samples:
@@ -162,12 +181,12 @@ def check_untrained(config: Config) -> None:
                 raise ConfigError(other.key, other.path, why)
 
 
-def files_in(config: Config, source: Source) -> list[Path]:
+def files_in(config: Config, source: Source, split: str = "") -> list[Path]:
     if source.kind not in FILE_SOURCES:
         return []
-    split = config.data.held_out_split if source.is_held_out else TRAIN
+    split = split or (config.data.held_out_split if source.is_held_out else TRAIN)
     with naming(source):
-        return files_of(source.kind, path_or_bundled(source.path), split, ignore)
+        return files_of(source.kind, path_or_bundled(source.path), split, ignore, choice_of(source))
 
 
 def _fitted(rows: Rows, sequence_length: int, tell: Tell) -> Rows:

@@ -12,6 +12,7 @@ from torch.nn.utils.rnn import pad_sequence
 from elaswave.engines.pipeline.data.contents import digest_of
 from elaswave.engines.pipeline.data.sources import check_vocabulary
 from elaswave.engines.pipeline.data.token_cache import Rows
+from elaswave.state.checkpoint.manifests import FileLayout
 lazy from elaswave.engines.pipeline.data.columns import DOCUMENT_START, IGNORED
 
 
@@ -23,6 +24,7 @@ class RowDataset:
     """
 
     repeatable = True
+    layout = FileLayout()
 
     def __init__(self, rows: Rows, vocabulary: int) -> None:
         self._rows = rows

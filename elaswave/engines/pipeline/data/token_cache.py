@@ -23,11 +23,12 @@ lazy from elaswave.engines.pipeline.data.columns import DOCUMENT_START
 
 CACHE_VARIABLE = "XDG_CACHE_HOME"
 TOKENIZING_S = 7 * 24 * 3600.0
-CACHE_FORMAT = 7  # version of the files in the cache; raise it to have them made again
+CACHE_FORMAT = 8  # version of the files in the cache; raise it to have them made again
 STREAM_TYPES = {".uint8": np.uint8, ".uint16": np.uint16, ".uint32": np.uint32, ".ids": np.uint32}
 """The type of a stream's tokens, by the suffix of its file; `.ids` is for those that needed no tokenizer."""
 INDEX_SUFFIX = ".index"
 ROWS_SUFFIX = ".rows"
+LENGTHS_SUFFIX = ".lengths"
 
 
 class Rows(NamedTuple):
@@ -82,6 +83,17 @@ def read(file: Path) -> FileArray | Rows:
     if file.suffix != INDEX_SUFFIX:
         return _opened(file, STREAM_TYPES[file.suffix])
     return Rows(_opened(file.with_suffix(ROWS_SUFFIX), np.int32, 2), _opened(file, np.int64, 4)[:])
+
+
+def read_lengths(file: Path) -> list[int]:
+    """Return the number of tokens that each file of a source has in a file that `cached` has returned."""
+    with contextlib.suppress(OSError):  # the cache may be emptied at any time
+        return np.fromfile(file.with_suffix(LENGTHS_SUFFIX), np.int64).tolist()
+    return []
+
+
+def write_lengths(stem: Path, lengths: Sequence[int]) -> None:
+    _write(stem.with_suffix(LENGTHS_SUFFIX), np.int64, [lengths])
 
 
 def write_stream(stem: Path, suffix: str, parts: Iterable[Any]) -> None:

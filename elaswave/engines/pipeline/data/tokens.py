@@ -31,6 +31,7 @@ from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.data.chats import encode_chats
 lazy from elaswave.engines.pipeline.data.columns import Kind, Row
 lazy from elaswave.engines.pipeline.data.documents import encode_completions, encode_documents
+lazy from elaswave.engines.pipeline.data.file_tally import FileTally
 lazy from elaswave.engines.pipeline.data.row_files import encoding_of, has_rows, rows_of
 lazy from elaswave.engines.pipeline.data.text_files import joined_bytes, text_parts
 lazy from elaswave.engines.pipeline.models.tokenizer import digests_of, end_of_text, load_tokenizer
@@ -47,38 +48,44 @@ def open_tokens(
     path: Path,
     data: Data,
     *,
-    split: str = TRAIN,
     listing: Listing | None = None,
     model_folder: Path | None = None,
     tell: Tell = ignore,
+    lengths: list[int] | None = None,
 ) -> tuple[Tokens, list[Path]]:
     """Return the tokens that a source has at `path`, a stream of integers or rows with labels, and their files.
 
     Args:
         data: its `tokenizer` is a file, or empty.
-        split: see `files_of`.
         listing: the files that the job has begun with; without it, they are listed now.
         model_folder: has the config.json of a model of transformers, which may name the end of text.
+        lengths: gets the number of tokens in each file.
     """
+    lengths = [] if lengths is None else lengths
     try:
         if source == "stdlib":
             if not data.tokenizer:
                 return np.frombuffer(stdlib_text(), np.uint8), []
             listing = Listing(tuple(map(know, _stdlib_files())))
-        listing = listing or listing_of(source, path, split)
+        listing = listing or listing_of(source, path, TRAIN)
         for note in listing.notes:
             tell(note)
         files = [file.path for file in listing.files]
         if source == "tokens":
-            return Shards(listing, data.dtype), files
+            shards = Shards(listing, data.dtype)
+            of_shards = iter(shards.lengths)
+            lengths += [next(of_shards) if file.size else 0 for file in listing.files]
+            return shards, files
         if data.encoding != BINARY and all(map(is_table, files)):
             source = "datasets"
         if source == "datasets" or data.tokenizer or any(has_rows(file, data) for file in files):
-            return Tokenizing(source, path, listing.files, data, model_folder).tokens(tell), files
+            return Tokenizing(source, path, listing.files, data, model_folder).tokens(tell, lengths), files
         if sum(file.size for file in listing.files) > HELD_BYTES_MAX:
             with contextlib.suppress(ConfigError, OSError):  # there is no room for a cache
-                return Tokenizing(source, path, listing.files, data, model_folder).tokens(tell), files
-        return np.frombuffer(b"".join(joined_bytes(_unchanged(listing.files), data.encoding)), np.uint8), files
+                return Tokenizing(source, path, listing.files, data, model_folder).tokens(tell, lengths), files
+        texts = [b"".join(joined_bytes([file], data.encoding)) for file in _unchanged(listing.files)]
+        lengths += [len(text) + 1 for text in texts]
+        return np.frombuffer(b"\n".join(texts), np.uint8), files
     except ConfigError:
         raise
     except (OSError, ValueError, EOFError, lzma.LZMAError) as error:
@@ -110,7 +117,7 @@ class Tokenizing:
         self._has_rows = source == "datasets" and not (formats == {"text"} and self._tokenizer is not None)
         self._num_files_begun = 0
 
-    def tokens(self, tell: Tell) -> FileArray | Rows:
+    def tokens(self, tell: Tell, lengths: list[int]) -> FileArray | Rows:
         """Return the tokens from the cache, where they are written first if they are missing."""
         data = self._data
         settings = f"{self._has_rows} {data.column} {data.encoding} {self._end} {digests_of(data.tokenizer)}"
@@ -118,25 +125,25 @@ class Tokenizing:
         if self._tokenizer is not None and self._end is None and file.suffix in (".uint16", ".uint32"):
             remedy = "save a tokenizer_config.json with its eos_token beside the tokenizer.json"
             tell(f"documents get no end of text, as neither the tokenizer nor the model names one; {remedy}")
+        lengths += token_cache.read_lengths(file)
         return token_cache.read(file)
 
     def _write(self, stem: Path) -> None:
         """Tokenize all files, and write the result into the cache."""
-        files = self._counted_files()
+        tally = FileTally(self._counted_files(), stem)
         if not self._has_rows:
             if self._tokenizer is None and not any(has_rows(file.path, self._data) for file in self._files):
-                parts = joined_bytes(files, self._data.encoding)
-                token_cache.write_stream(stem, ".uint8", (np.frombuffer(part, np.uint8) for part in parts))
+                token_cache.write_stream(stem, ".uint8", tally.as_bytes(self._data.encoding))
             else:
-                self._write_documents(stem, chain.from_iterable(map(self._documents_in, files)))
+                self._write_documents(stem, tally, tally.items(self._documents_in))
             return
-        kind, rows = self._of_one_kind(row for file in files for row in rows_of(file, self._data))
+        kind, rows = self._of_one_kind(tally.items(lambda file: rows_of(file, self._data)))
         if kind is Kind.TEXT:
-            self._write_documents(stem, ([_text_of(row, row.value)] for row in rows))
+            self._write_documents(stem, tally, ([_text_of(row, row.value)] for row in rows))
         elif kind is Kind.IDS:
-            token_cache.write_stream(stem, ".ids", self._with_progress(row.ids() for row in rows))
+            token_cache.write_stream(stem, ".ids", self._with_progress(tally.one_for_each(map(Row.ids, rows))))
         else:
-            token_cache.write_rows(stem, self._with_progress(self._labeled(kind, rows)))
+            token_cache.write_rows(stem, self._with_progress(tally.one_for_each(self._labeled(kind, rows))))
 
     def _documents_in(self, file: Path) -> Iterator[Iterable[str]]:
         """Yield the parts of each document in a file among texts: it is one, or a table has one in each row."""
@@ -161,14 +168,14 @@ class Tokenizing:
         pairs = ((_text_of(row, row.prompt), _text_of(row, row.value)) for row in rows)
         return encode_completions(self._tokenizer, pairs, end)
 
-    def _write_documents(self, stem: Path, documents: Iterator[Iterable[str]]) -> None:
+    def _write_documents(self, stem: Path, tally: FileTally, documents: Iterator[Iterable[str]]) -> None:
         """Write the tokens of documents, each given in parts; without a tokenizer, its bytes and a line end."""
         if self._tokenizer is None:
             suffix = ".uint8"
-            parts = (np.frombuffer(f"{''.join(parts)}\n".encode(), np.uint8) for parts in documents)
+            parts = tally.one_for_each(np.frombuffer(f"{''.join(x)}\n".encode(), np.uint8) for x in documents)
         else:
             suffix = ".uint32" if max(self._tokenizer.get_vocab_size() - 1, self._end or 0) >> 16 else ".uint16"
-            parts = encode_documents(self._tokenizer, documents, self._end)
+            parts = tally.in_parts(encode_documents(self._tokenizer, documents, self._end))
         token_cache.write_stream(stem, suffix, self._with_progress(parts))
 
     def _of_one_kind(self, rows: Iterator[Row]) -> tuple[Kind, Iterator[Row]]:

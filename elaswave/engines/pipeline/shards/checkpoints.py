@@ -19,7 +19,6 @@ from elaswave.core.denormals import choose_denormals
 from elaswave.core.member import Member
 from elaswave.core.same_training import changed_settings, optimizer_settings, why_other_training
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
 from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.optimizer.scheduled_options import ScheduledOptions
@@ -48,6 +47,8 @@ from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.parameter_table import ParameterTable
 from elaswave.state.zero.remap import Part
 from elaswave.state.zero.schema import FRESH, MASTER
+lazy from elaswave.engines.pipeline.data.plan import check_epochs, describe_plan
+lazy from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
 lazy from elaswave.state.checkpoint import export  # imports torch's compiler
 lazy from elaswave.state.checkpoint.recutting import read_shard, scalars_for
 lazy from elaswave.state.checkpoint.tensors import (
@@ -315,18 +316,23 @@ class ShardLoader:
     ) -> None:
         """Let the job follow a sample schedule, and record its origin; `run` has written the checkpoint."""
         sample_schedule.config.check_ramp(sample_schedule.origin.samples)
+        if sample_schedule.has_plan:
+            check_epochs(sample_schedule)
         self._data.follow(sample_schedule)
         if self._member.index != 0:
             return
-        emit = partial(tell, self._member.recorder) if news else self._member.recorder.emit
+        texts = [f"resumed after step {sample_schedule.origin.step}: {'; '.join(news)}"] if news else []
+        texts += [describe_plan(sample_schedule)] if sample_schedule.has_plan else []
+        emit = partial(tell, self._member.recorder) if texts else self._member.recorder.emit
         emit(
             Placed,
             step=sample_schedule.origin.step,
             sources=sample_schedule.sources(),
+            narrowed=sample_schedule.narrowed(),
             checkpoint=str(checkpoint.absolute()) if checkpoint else "",
             run=run,
-            message=f"resumed after step {sample_schedule.origin.step}: {'; '.join(news)}" if news else "",
-            severity=Severity.INFO if news else None,
+            message="; ".join(texts),
+            severity=Severity.INFO if texts else None,
         )
 
     def load(self, shards: LocalShards, folder: Path) -> tuple[int, int | None]:

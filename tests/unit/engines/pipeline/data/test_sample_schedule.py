@@ -13,8 +13,9 @@ from support.orders import sample_ids
 
 from elaswave.config import Config, from_mapping
 from elaswave.config.ramp import ramp_of
+from elaswave.engines.pipeline.data.part import Part
 from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
-from elaswave.engines.pipeline.data.sample_schedule import Part, SampleSchedule, schedule_samples
+from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint.manifests import DataPosition, SourcePosition
 
