@@ -76,6 +76,7 @@ def _event_model(
     return str(kind), create_model(kind, __base__=base, **fields)
 
 
+_NARROWED = _bounded(get_type_hints(EVENT_CLASSES[Kind.PLACE])["narrowed"])
 _KINDS = dict(
     (
         _event_model(
@@ -86,7 +87,7 @@ _KINDS = dict(
             gradients=(list[GradientPart], ...),
             samples=(list[SampleSpan], []),
         ),
-        _event_model(Kind.PLACE, EventModel, "step", "sources", "narrowed", "checkpoint", "run"),
+        _event_model(Kind.PLACE, EventModel, "step", "sources", "checkpoint", "run", narrowed=(_NARROWED, None)),
         _event_model(Kind.ERROR, EventModel, "message"),
         _event_model(Kind.FAULT, EventModel, "what", "target_pid", ahead_s=(Seconds, 0.0)),
         _event_model(Kind.JOINED, _WorkerEventModel, "started_ticks", "listeners", "memory"),

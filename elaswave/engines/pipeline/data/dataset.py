@@ -314,9 +314,7 @@ def _first_uses(tasks: Iterable[Sequence[Source]]) -> dict[Source, Source]:
     """Return for each source the one that is opened and evaluated: of parts of blends, the first with its files."""
     firsts: dict[object, Source] = {}
     return {
-        source: firsts.setdefault(
-            source if source.weight is None else (source.kind, source.path, choice_of(source)), source
-        )
+        x: firsts.setdefault(x if x.weight is None else (x.kind, x.path, choice_of(x)), x)
         for task in tasks
         for x in task
     }

@@ -6,6 +6,7 @@ from fractions import Fraction
 from pathlib import Path
 
 from elaswave.config import ENDLESS, Config, settings_in
+from elaswave.config.readers import note_as_read
 from elaswave.engines.pipeline.data.dataset import named_tasks, split_data, tasks_in
 from elaswave.engines.pipeline.data.job_files import list_files
 from elaswave.engines.pipeline.data.narrowed_order import epochs_of
@@ -20,6 +21,7 @@ from elaswave.state.checkpoint.stored_settings import stored_settings
 
 def with_steps(config: Config, run_folder: Path | None) -> Config:
     """Give a completed config without `training.steps` those of its epochs. A running job keeps its own."""
+    note_as_read(config.training, ["epochs"])
     if not config.training.epochs or "steps" in config.training.model_fields_set:
         return config
     of_job = settings_in({} if run_folder is None else read_config(run_folder))["training"]
