@@ -646,7 +646,8 @@ class Placed(Event):
     step: int
     """The step before its first."""
     sources: Sequence[tuple[str, str, int, str, int]]
-    """Each source's name, digest, size and key of its order, and the samples that were read of it."""
+    """Each source's name, digest, size and key of its order, and the samples that were read of it. Empty if the
+    event only tells the plan."""
     narrowed: Sequence[tuple[int, int, str, int, int]] | None = None
     """For each task, and each source that loses files: index, first step, digest, size, and that epoch's last count."""
     checkpoint: str

@@ -35,7 +35,7 @@ from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Placed
 from elaswave.run.events import Severity
 from elaswave.run.telling import tell, tell_warning
-lazy from elaswave.engines.pipeline.data.plan import check_epochs, describe_plan
+lazy from elaswave.engines.pipeline.data.plan import check_epochs, tell_plan
 lazy from elaswave.engines.pipeline.data.position import resumed_schedule
 
 POLL_S = 1.0
@@ -131,8 +131,7 @@ class LaterData:
             sample_schedule = self._model.batches.sample_schedule
             step, sources = sample_schedule.origin.step, sample_schedule.sources()
             emit = partial(tell, recorder) if self._lines else recorder.emit
-            message = "; ".join([*self._lines, describe_plan(sample_schedule)]) if self._lines else ""
-            severity = Severity.INFO if self._lines else None
+            message, severity = "; ".join(self._lines), Severity.INFO if self._lines else None
             narrowed = sample_schedule.narrowed()
             emit(
                 Placed,
@@ -144,6 +143,7 @@ class LaterData:
                 message=message,
                 severity=severity,
             )
+            tell_plan(recorder, sample_schedule)
         if member.step == self._model.batches.sample_schedule.origin.step and num_tasks == len(self._open.tasks):
             for line in unmatched_lines(member.config, self._open.files):
                 tell_warning(recorder, line)

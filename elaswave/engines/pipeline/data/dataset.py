@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 from functools import cached_property
 from itertools import accumulate
+from math import floor
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -92,7 +93,7 @@ class TokenDataset:
 
     def sample(self, index: int) -> torch.Tensor:
         """Return sample `index` as `sequence_length + 1` tokens: the inputs, and the last next-token target."""
-        start = int(index * self.sequence_length)  # see `SampleIds` for a fraction
+        start = floor(index * self.sequence_length)  # see `SampleIds` for a fraction
         tokens = self._tokens[start : start + self.sequence_length + 1].astype(np.int64)
         check_vocabulary(tokens, self._vocabulary)
         return torch.from_numpy(tokens)
@@ -114,7 +115,7 @@ class LabeledTokenDataset(TokenDataset):
 
     def sample(self, index: int) -> torch.Tensor:
         """Return the tokens and the labels of a sample, (2, `sequence_length + 1`)."""
-        start = int(index * self.sequence_length)
+        start = floor(index * self.sequence_length)
         labels = self._labels(slice(start, start + self.sequence_length + 1))
         return torch.stack([super().sample(index), torch.from_numpy(labels)])
 

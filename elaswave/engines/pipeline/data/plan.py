@@ -9,6 +9,9 @@ from elaswave.engines.pipeline.data.listing import SOURCES_SHOWN
 from elaswave.engines.pipeline.data.narrowed_order import epochs_of
 from elaswave.engines.pipeline.data.sample_schedule import Phase, SampleSchedule
 from elaswave.errors import ConfigError
+from elaswave.run.event_fields import Placed
+from elaswave.run.events import Recorder, Severity
+from elaswave.run.telling import tell
 from elaswave.state.checkpoint.manifests import SourcePosition
 
 
@@ -42,6 +45,21 @@ def _check_phase(schedule: SampleSchedule, phase: Phase, steps: range) -> None:
         f"{others}; end the training earlier, {'lower its weight, ' * (part.weight is not None)}or raise max_epochs"
     )
     raise ConfigError(part.setting, part.name, why)
+
+
+def tell_plan(recorder: Recorder, schedule: SampleSchedule) -> None:
+    """Tell the plan in a line of its own, behind the event that has the schedule's sources."""
+    text = describe_plan(schedule)
+    tell(
+        recorder,
+        Placed,
+        step=schedule.origin.step,
+        sources=(),
+        checkpoint="",
+        run="",
+        message=text,
+        severity=Severity.INFO,
+    )
 
 
 def describe_plan(schedule: SampleSchedule) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, chain, repeat
+from math import floor
 from typing import NamedTuple, cast
 
 from elaswave.config import ENDLESS, Config
@@ -167,7 +168,7 @@ class SampleSchedule:
         ids, indices = [], []
         for (part, _, _, index_of, first_id), count in draws:
             index = index_of(count)
-            ids.append(first_id + int(index))
+            ids.append(first_id + floor(index))
             indices.append(part.start + index)
         samples = SampleIds(ids, self.seed, first)
         if indices != ids:

@@ -47,7 +47,7 @@ from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.parameter_table import ParameterTable
 from elaswave.state.zero.remap import Part
 from elaswave.state.zero.schema import FRESH, MASTER
-lazy from elaswave.engines.pipeline.data.plan import check_epochs, describe_plan
+lazy from elaswave.engines.pipeline.data.plan import check_epochs, tell_plan
 lazy from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
 lazy from elaswave.state.checkpoint import export  # imports torch's compiler
 lazy from elaswave.state.checkpoint.recutting import read_shard, scalars_for
@@ -321,9 +321,7 @@ class ShardLoader:
         self._data.follow(sample_schedule)
         if self._member.index != 0:
             return
-        texts = [f"resumed after step {sample_schedule.origin.step}: {'; '.join(news)}"] if news else []
-        texts += [describe_plan(sample_schedule)] if sample_schedule.has_plan else []
-        emit = partial(tell, self._member.recorder) if texts else self._member.recorder.emit
+        emit = partial(tell, self._member.recorder) if news else self._member.recorder.emit
         emit(
             Placed,
             step=sample_schedule.origin.step,
@@ -331,9 +329,11 @@ class ShardLoader:
             narrowed=sample_schedule.narrowed(),
             checkpoint=str(checkpoint.absolute()) if checkpoint else "",
             run=run,
-            message="; ".join(texts),
-            severity=Severity.INFO if texts else None,
+            message=f"resumed after step {sample_schedule.origin.step}: {'; '.join(news)}" if news else "",
+            severity=Severity.INFO if news else None,
         )
+        if sample_schedule.has_plan:
+            tell_plan(self._member.recorder, sample_schedule)
 
     def load(self, shards: LocalShards, folder: Path) -> tuple[int, int | None]:
         """Fill this worker's new shard from a checkpoint, and return the checkpoint's step and digest.
