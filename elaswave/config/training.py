@@ -98,6 +98,7 @@ class Model(Section):
 
 
 BINARY = "binary"  # value of `data.encoding` for files whose raw bytes are used
+TRAIN = "train"  # the split that is trained
 FILE_SOURCES = ("datasets", "text", "tokens")  # they read `data.path`
 TOKEN_SOURCES = ("stdlib", *FILE_SOURCES)  # they can be blended
 SOURCES = (
@@ -242,8 +243,8 @@ class Data(Section):
             raise ConfigError("data.source", self.source, f"data.held_out_path needs one of {', '.join(FILE_SOURCES)}")
         if self.held_out_split and not self.held_out_path and all(x.kind not in FILE_SOURCES for x in sources):
             raise ConfigError("data.held_out_split", self.held_out_split, "only files have splits; name a data.path")
-        if self.held_out_split == "train":
-            raise ConfigError("data.held_out_split", "train", "is the split that is trained; name another one")
+        if self.held_out_split == TRAIN:
+            raise ConfigError("data.held_out_split", TRAIN, "is the split that is trained; name another one")
         if self.document_masking and any(source.kind not in TOKEN_SOURCES for source in sources):
             raise ConfigError("data.document_masking", True, f"only {', '.join(TOKEN_SOURCES)} have documents")
         if self.evaluate_every_steps and not (self.held_out or self.held_out_path or self.held_out_split):

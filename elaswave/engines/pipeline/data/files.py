@@ -22,12 +22,13 @@ from elaswave.config.suffixes import (
     is_table,
     suffix_of,
 )
-from elaswave.engines.pipeline.data import splits
-from elaswave.engines.pipeline.data.splits import DESCRIPTION, FEW, NAME_THE_FILES, TRAIN, is_companion
-from elaswave.engines.pipeline.data.token_folders import corpus_among, in_words
+from elaswave.config.training import TRAIN
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.data import splits
 lazy from elaswave.engines.pipeline.data.chosen_files import listed_files, without_excluded
+lazy from elaswave.engines.pipeline.data.splits import DESCRIPTION, FEW, NAME_THE_FILES, is_companion
 lazy from elaswave.engines.pipeline.data.text_files import is_text, wrapper_format
+lazy from elaswave.engines.pipeline.data.token_folders import corpus_among, in_words
 
 Tell = Callable[[str], None]
 """A function that tells the user a line about the data."""

@@ -22,12 +22,11 @@ from elaswave.base.file_lock import locked
 from elaswave.base.files import write_file
 from elaswave.base.spelling import did_you_mean
 from elaswave.config import FILE_SOURCES, Config
-from elaswave.config.training import Source, tasks_of
+from elaswave.config.training import TRAIN, Source, tasks_of
 from elaswave.engines.pipeline.data.contents import digest_of
 from elaswave.engines.pipeline.data.known_files import KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
 from elaswave.engines.pipeline.data.sources import check_untrained, choice_of, file_sources, naming
-from elaswave.engines.pipeline.data.splits import TRAIN
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.errors import ConfigError, DeadlineExceeded
 lazy from elaswave.config.file_lists import is_excluded, listed_paths

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from elaswave.engines.pipeline.data.files import WHOLE_PATH, Choice, Tell, files_of
 from elaswave.engines.pipeline.data.known_files import KnownFile, know
-from elaswave.engines.pipeline.data.token_folders import mask_of
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.data.token_folders import mask_of
 
 SOURCES_SHOWN = 8
 READING_THREADS = 8  # most of their time is the latency of the storage

@@ -19,10 +19,10 @@ from elaswave.config.suffixes import (
     TOKEN_SUFFIXES,
     suffix_of,
 )
+from elaswave.config.training import TRAIN
 from elaswave.engines.pipeline.data.token_folders import in_words
 from elaswave.errors import ConfigError
 
-TRAIN = "train"
 SPLIT_WORDS = {
     **dict.fromkeys(("train", "training"), TRAIN),
     **dict.fromkeys(("validation", "valid", "dev", "val"), "validation"),

@@ -19,12 +19,11 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.config import Data
 from elaswave.config.suffixes import format_of, is_table
-from elaswave.config.training import BINARY
+from elaswave.config.training import BINARY, TRAIN
 from elaswave.engines.pipeline.data import token_cache
 from elaswave.engines.pipeline.data.files import Tell, ignore
 from elaswave.engines.pipeline.data.known_files import FileArray, KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import Listing, listing_of
-from elaswave.engines.pipeline.data.splits import TRAIN
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.errors import ConfigError

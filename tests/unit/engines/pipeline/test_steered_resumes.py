@@ -239,7 +239,7 @@ def test_a_script_ramps_its_batch_and_begins_other_data_with_their_first_sample(
 def test_an_epoch_without_an_excluded_file_ends_earlier_and_keeps_its_bits_through_resumes():
     data = {"blend": [], "files": ["web.npy", "code.npy", "math.npy"], "max_epochs": 1}
     first = run("first", data=data, training={"steps": 9})
-    assert any("144 tokens, 0.20 epochs" in event.get("message", "") for event in first)
+    assert any("144 tokens, 0.20 epochs" in str(event.get("message")) for event in first)
     Path("code.npy").unlink()
     data |= {"exclude": ["code.npy", "typo.npy"]}
     with pytest.raises(ConfigError, match="beyond max_epochs"):
@@ -247,6 +247,6 @@ def test_an_epoch_without_an_excluded_file_ends_earlier_and_keeps_its_bits_throu
     epoch = {"steps": None, "epochs": 1}
     whole = run("whole", "first", data=data, training=epoch)
     assert 30 < of_steps(whole, "step")[-1][0] < 36
-    assert sum("names no file" in event.get("message", "") for event in whole) == 1
+    assert sum("names no file" in str(event.get("message")) for event in whole) == 1
     halves = run("half", "first", data=data, training={"steps": 20}) + run("half", "auto", data=data, training=epoch)
     assert of_steps(halves, "step", "digest") == of_steps(whole, "step", "digest")
