@@ -189,13 +189,13 @@ class Data(Section):
     path: Annotated[str, OF_DATA] = ""
     """[File, folder or pattern](data.md#files-that-a-config-names) for `text`, `tokens` and `datasets`."""
     files: Annotated[Files, OF_DATA] = ""
-    """Replaces `path`: a list of paths, or a text file with one a line."""
+    """Replaces `path`: a list of paths, or a text file of them."""
     exclude: Annotated[Excluded, OF_DATA] = ()
     """Files, folders or patterns that all sources [leave out](data.md#leaving-files-out)."""
     max_epochs: Annotated[Epochs, OF_DATA] = 0
     """Refuse a plan that reads any source more often; 0: no limit."""
     blend: Annotated[tuple[BlendPart, ...], OF_DATA] = ()
-    """Replaces `path`: [several sources](data.md#blends), each with `path`, `weight` and optionally `source`."""
+    """Replaces `path`: [several sources](data.md#blends)."""
     dtype: Annotated[Literal["", "uint16", "uint32", "int32", "int64"], ReadBy(Reader.TOKENS, Reader.OWN_DATA)] = ""
     """`tokens`: the type of ids in files without a header or an index. Empty: `uint16`, if they look like it."""
     column: Annotated[str, ReadBy(Reader.DATASETS, Reader.OWN_DATA)] = "text"
@@ -210,11 +210,11 @@ class Data(Section):
     document_masking: Annotated[bool, OF_DATA] = False
     """Keep the [documents](data.md#documents) in a sample apart, and pack chats; for `transformers`."""
     switches: Annotated[tuple[Switch, ...], OF_DATA] = ()
-    """[Later blends](steering.md#planned-changes) or tasks, each with `step` or `tokens`, `source`, and `path` or
-    `blend`. A source that was read before goes on where it was."""
+    """[Later blends](steering.md#planned-changes) or tasks, each with `step` or `tokens`, `source`, and `path`,
+    `files` or `blend`."""
     held_out: Annotated[Count, OF_DATA] = 0
-    """Samples of each source that are not trained, but [evaluated](data.md#held-out-data): before the first step, and
-    at the end of each task. With one of the next two settings: evaluate at most so many samples; 0: all."""
+    """Samples of each source that are not trained, but [evaluated](data.md#held-out-data). With the next two
+    settings, it limits the evaluation; 0: all."""
     held_out_path: Annotated[str, OF_DATA] = ""
     """File, folder or pattern of the held-out data, which `source` reads."""
     held_out_split: Annotated[str, OF_DATA] = ""

@@ -646,10 +646,9 @@ class Placed(Event):
     step: int
     """The step before its first."""
     sources: Sequence[tuple[str, str, int, str, int]]
-    """Each source's name, digest, size and key of its order, and the samples that were read of it. Empty if the
-    event only tells the plan."""
+    """Each source's name, digest, size and key of its order, and the samples that were read of it; none in a plan."""
     narrowed: Sequence[tuple[int, int, str, int, int]] | None = None
-    """For each task, and each source that loses files: index, first step, digest, size, and that epoch's last count."""
+    """Sources that lose files: index, first step, digest, size, and that epoch's last count."""
     checkpoint: str
     """The checkpoint that has this place, and in the next field the run that wrote it; empty in a new training."""
     run: str
