@@ -7,7 +7,7 @@ from functools import partial
 from importlib import import_module
 from operator import methodcaller
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, NamedTuple
+from typing import IO, NamedTuple
 
 import torch
 
@@ -26,9 +26,6 @@ from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.remap import Part
 from elaswave.state.zero.schema import MASTER
 lazy from elaswave.state.checkpoint.tensors import CheckpointPart, is_begun, write, write_parts
-
-if TYPE_CHECKING:
-    pass
 
 OWNER_BEGINS_S = 2.0  # a worker that has left the job with an error begins to write its own part within this time
 

@@ -13,7 +13,6 @@ from elaswave.core.denormals import choose_denormals
 from elaswave.core.member import Member
 from elaswave.core.same_training import changed_settings, optimizer_settings, refuse_start_over, why_other_training
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.pipeline.data.position import describe_sources, resumed_schedule
 from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule, schedule_samples
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.registered import RegisteredOptimizer
@@ -38,6 +37,8 @@ from elaswave.state.checkpoint.manifests import (
     read_manifest,
 )
 from elaswave.state.zero.schema import FRESH
+lazy from elaswave.engines.pipeline.data.plan import check_epochs, tell_plan
+lazy from elaswave.engines.pipeline.data.position import describe_sources, first_schedule, resumed_schedule
 lazy from elaswave.engines.pipeline.shards import next_stage
 lazy from elaswave.state.checkpoint import export  # imports torch's compiler
 lazy from elaswave.state.checkpoint.recutting import read_shard, scalars_for
@@ -126,7 +127,7 @@ class ShardLoader:
                 next_stage.fill(member, shards, self._table.shapes(), manifest, folder)
                 self._check_model(manifest, folder)
                 choose_denormals(member, Denormals.AUTO)
-                self.begin(next_stage.first_schedule(member, self._data.sample_schedule, manifest, folder))
+                self.begin(first_schedule(self._data.sample_schedule, member.data_identity, manifest, folder))
         next_stage.record(member, manifest, folder)
         return folder, step, digest
 
@@ -151,6 +152,8 @@ class ShardLoader:
     ) -> None:
         """Let the job follow a sample schedule, and record its origin; `run` has written the checkpoint."""
         sample_schedule.config.check_ramp(sample_schedule.origin.samples)
+        if sample_schedule.has_plan:
+            check_epochs(sample_schedule)
         self._data.follow(sample_schedule)
         if self._member.index != 0:
             return
@@ -159,11 +162,14 @@ class ShardLoader:
             Placed,
             step=sample_schedule.origin.step,
             sources=sample_schedule.sources(),
+            narrowed=sample_schedule.narrowed(),
             checkpoint=str(checkpoint.absolute()) if checkpoint else "",
             run=run,
             message=f"resumed after step {sample_schedule.origin.step}: {'; '.join(news)}" if news else "",
             severity=Severity.INFO if news else None,
         )
+        if sample_schedule.has_plan:
+            tell_plan(self._member.recorder, sample_schedule)
 
     def load(self, shards: LocalShards, folder: Path) -> tuple[int, int | None]:
         """Fill this worker's new shard from a checkpoint, and return the checkpoint's step and digest.

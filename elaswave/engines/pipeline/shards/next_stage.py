@@ -2,15 +2,12 @@
 
 from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from elaswave.core.member import Member
 from elaswave.core.same_training import optimizer_settings
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.pipeline.data.position import resumed_schedule
-from elaswave.engines.pipeline.data.sample_schedule import SampleSchedule
 from elaswave.engines.pipeline.shards.gradients import first_scales
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.errors import ConfigError
@@ -52,23 +49,6 @@ def why_other_stage(member: Member, manifest: Manifest) -> str:
         return ""
     origin = manifest.stages and f"step {manifest.stages[-1].step} in {manifest.stages[-1].path}"
     return f"it began from {origin or 'no checkpoint'}, not from what {INIT_SETTING} = {present!r} has now"
-
-
-def first_schedule(member: Member, schedule: SampleSchedule, manifest: Manifest, folder: Path) -> SampleSchedule:
-    """Return the sample schedule of the new stage; if it keeps the data, each source goes on where it was."""
-    config = member.config
-    if "data" not in config.checkpoint.init_keeps:
-        return schedule
-    begun = {name for source in manifest.place.sources if source.count for name in (source.name, source.identity)}
-    continued = [part.name for parts in schedule.tasks.values() for part in parts if {part.name, part.identity} & begun]
-    if continued and (length := manifest.setting("model", "sequence_length")) != config.model.sequence_length:
-        why = f"{continued[0]} was read in samples of {length}, and can't go on with another length; leave 'data' out"
-        raise ConfigError(KEEPS_SETTING, [*config.checkpoint.init_keeps], f"{why}, or give this stage other sources")
-    position = replace(schedule.origin, sources=manifest.place.sources, seed=manifest.place.seed)
-    changed = ["training.seed "] * (manifest.setting("training", "seed") != config.training.seed)
-    return resumed_schedule(
-        schedule, position, folder, changed, has_data=manifest.has_corpus(member.data_identity, config)
-    )
 
 
 def fill(member: Member, shards: LocalShards, shapes: Shapes, manifest: Manifest, folder: Path) -> None:
