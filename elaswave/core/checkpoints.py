@@ -239,7 +239,7 @@ class Checkpoints(CheckpointWriter):
     @property
     def folder(self) -> Path | None:
         """The checkpoint folder of the script's current training; None if the job has none."""
-        return self._other_folder or self._own_folder
+        return self._other_folder or self.own_folder
 
     @property
     def is_elsewhere(self) -> bool:
@@ -247,7 +247,8 @@ class Checkpoints(CheckpointWriter):
         return self._other_folder is not None
 
     @property
-    def _own_folder(self) -> Path | None:
+    def own_folder(self) -> Path | None:
+        """The folder that the checkpoints of the current training belong in, wherever the last one is saved."""
         if self._job_folder is None or self._is_in_run_folder:  # each training has a run folder of its own
             return self._job_folder
         return folders.of_training(self._job_folder, self._training)
@@ -406,7 +407,7 @@ class Checkpoints(CheckpointWriter):
 
     def _tries(self, member: MemberCore, gather: Callable[[Any], list[Any]], *, is_together: bool) -> Iterator[None]:
         """Make `folder` each place in turn at which a last checkpoint is tried. Collective, after the first."""
-        own_folder = self._own_folder
+        own_folder = self.own_folder
         assert own_folder is not None
         yield
         if not any(gather(self._has_stalled)):  # storage that stalls has had its time
@@ -433,7 +434,7 @@ class Checkpoints(CheckpointWriter):
         path = self.path_of(step)
         text = f"Step {step} is saved in {path} on {host} instead; keep it on lasting storage that all nodes see"
         if self._training:  # it is found only in its own folder
-            return f"{text}. Move it into {self._own_folder}, and resume: {self.resume_command(path)}"
+            return f"{text}. Move it into {self.own_folder}, and resume: {self.resume_command(path)}"
         return f"{text}. To resume: {self.resume_command(path)}"
 
     def _complete_apart(self, gather: Callable[[Any], list[Any]]) -> bool:

@@ -47,6 +47,7 @@ from elaswave.run.events import Phase, Recorder, Severity, StepPart, as_fields
 from elaswave.run.run_folder import mark_begun
 from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import threads
+lazy from elaswave.core.milestones.commands import MilestoneCommands
 lazy from elaswave.state.numerics import masked_attention  # workers on CPUs don't load it
 
 QUEUED_PASSES_MAX = 4  # passes that may be queued on a device
@@ -104,6 +105,7 @@ class Member(MemberCore):
         self.last_step = config.training.steps
         self.checkpoints = Checkpoints(config, self.run_folder, recorder)
         self.checkpoints.call_while_waiting(partial(show_progress, self))
+        self.milestones = MilestoneCommands(self, self.checkpoints) if config.checkpoint.on_milestone else None
         self.ownership = CheckpointLeases(client, self.checkpoints.run)
         if self.checkpoints.are_on and config.checkpoint.folder and self.checkpoints.folder is not None:
             self.ownership.add_folder(self.checkpoints.folder)
@@ -214,6 +216,8 @@ class Member(MemberCore):
         self.folder_trial.close()
         self.ownership.close(has_finished=self.has_finished)
         self.collective_backend.close()
+        if self.milestones is not None:
+            self.milestones.close()
         if not self.stays_in_job:
             self.communicator.detach()
             self.communicator.close()

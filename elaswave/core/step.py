@@ -161,6 +161,8 @@ def record_commit(member: Member, result: StepResult) -> None:
     step_hooks.after_commit(member)
     member.restart.note_commit()
     member.checkpoints.note_commit(result.number)
+    if member.milestones is not None:
+        member.milestones.poll()
     if member.engine.takes_newcomers:  # all members have the state; a recovery commits without an exchange of reports
         report_holders(member, member.world())
     if result.is_typical:

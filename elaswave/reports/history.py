@@ -372,6 +372,10 @@ def _note(event: RawEvent) -> Note:
         case Kind.CHECKPOINT:
             fields = read(event_fields.Checkpoint, event)
             return Note(t=t, kind="checkpoint", rank=rank, text=f"checkpoint of step {fields.step}: {fields.path}")
+        case Kind.MILESTONE_COMMAND:
+            fields = read(event_fields.MilestoneCommand, event)
+            text = f"the command for step {fields.step} has {'failed' if fields.problem else 'succeeded'}"
+            return Note(t=t, kind="milestone", rank=None, text=text)
         case _:
             event_class, name, text = _NOTES_OF_JOB[kind]
             return Note(t=t, kind=name, rank=None, text=text.format(read(event_class, event)))
@@ -391,7 +395,7 @@ _READERS: dict[str, Callable[[RawEvent], object]] = {
     Kind.WRONG: partial(read, Wrong),
     Kind.WENT_BACK: partial(read, WentBack),
     Kind.RESUMED: partial(read, Resumed),
-    **dict.fromkeys((Kind.ERROR, Kind.CHECKPOINT, *_NOTES_OF_JOB), _note),
+    **dict.fromkeys((Kind.ERROR, Kind.CHECKPOINT, Kind.MILESTONE_COMMAND, *_NOTES_OF_JOB), _note),
 }
 
 

@@ -188,6 +188,7 @@ ORDINARY_KINDS = frozenset(
         Kind.COSTS,
         Kind.METRICS,
         Kind.CHECKPOINT,
+        Kind.MILESTONE_COMMAND,
         Kind.CLOCKS,
         Kind.REPLANNED,
         Kind.HELD_OUT,

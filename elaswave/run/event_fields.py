@@ -631,6 +631,16 @@ class Checkpoint(Event):
     bytes: int
 
 
+@event(Kind.MILESTONE_COMMAND)
+class MilestoneCommand(Event):
+    """`checkpoint.on_milestone` has ended for a milestone."""
+
+    step: int
+    path: str
+    problem: str
+    """Empty after a success."""
+
+
 @event(Kind.RESUMED)
 class Resumed(Event):
     """A worker begins from the checkpoint of an earlier run."""

@@ -83,6 +83,7 @@ class Kind(StrEnum):
     METRICS = "metrics"
     HELD_OUT = "held_out"
     CHECKPOINT = "checkpoint"
+    MILESTONE_COMMAND = "milestone_command"
     PLACE = "place"
     RESUMED = "resumed"
     SERVER = "server"

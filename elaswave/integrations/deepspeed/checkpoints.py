@@ -44,7 +44,6 @@ Parameters = Sequence[tuple[str, tuple[int, ...], int]]  # as in `state.paramete
 
 
 CODE_FILE = "elaswave-code.json"  # in a checkpoint; see `Manifest.code`
-MILESTONE_FILE = "elaswave-milestone"  # likewise; see `Manifest.is_milestone`
 
 
 def _code_of(checkpoint: Path) -> Mapping[str, str]:
@@ -57,7 +56,7 @@ def _code_of(checkpoint: Path) -> Mapping[str, str]:
 def _prune(written: Path, keep: int) -> None:
     """Delete old checkpoints, except for milestones and those that other code has written."""
     code = _code_of(written)
-    export.prune(written, keep, lambda old: not ((old / MILESTONE_FILE).exists() or changed_code(_code_of(old), code)))
+    export.prune(written, keep, lambda old: not ((old / folders.MILESTONE_FILE).exists() or changed_code(_code_of(old), code)))
 
 
 UNIVERSAL = Format(newest=lambda folder, _run: export.newest(folder), prune=_prune, code=_code_of)
@@ -219,7 +218,7 @@ def _write_common_state(member: Member, unfinished: Path, common: export.CommonS
     step = common.step
     folders.write_file(unfinished / CODE_FILE, json.dumps(member.checkpoints.code))
     if member.checkpoints.is_milestone(step):
-        folders.write_file(unfinished / MILESTONE_FILE, "")
+        folders.write_file(unfinished / folders.MILESTONE_FILE, "")
     folder = export.finish(unfinished, common)
     return Outcome(step=step, path=folder, num_bytes=sum(file.stat().st_size for file in folder.rglob("*.pt")))
 

@@ -92,6 +92,7 @@ class Manifest:
         attempt: the name of the one save that all the checkpoint's files come from.
         rules: the revision of the formats and results of the release that wrote it; see `migrate`.
         readers: the revision of that release's readers of data.
+        buffers: the shapes of those stored buffers of a pipeline's script that belong in a state dict.
         attention: a pipeline's deterministic attention, such as FA3; empty for torch's own.
         schedules: a recent state of each of a pipeline's schedulers, which saves running it from step 1.
         is_milestone: no run deletes it, whatever its own settings.
@@ -112,6 +113,7 @@ class Manifest:
     code: Mapping[str, str] = field(default_factory=dict)
     model: Mapping[str, Any] = field(default_factory=dict)
     attempt: str = ""
+    buffers: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     attention: str = ""
     schedules: tuple[str, ...] = ()
     is_milestone: bool = False

@@ -188,6 +188,11 @@ class ScriptModules:
         present = self._present_buffers().items()
         return {name: buffer for name, (owner, key, buffer) in present if key not in owner._non_persistent_buffers_set}
 
+    def persistent_shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shapes of those `buffers` that belong in a state dict."""
+        persistent = self.persistent_buffers()
+        return {name: tuple(buffer.shape) for name, buffer in self.buffers().items() if name in persistent}
+
     def buffer_shapes_digest(self) -> str:
         """Return a digest of the buffers' names, dtypes and shapes, which must be equal on all members.
 

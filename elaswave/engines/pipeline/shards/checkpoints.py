@@ -241,6 +241,7 @@ class ShardSaver:
                 num_parts=layout.num_shards,
                 scalars=scalars,
                 model=layers.description,
+                buffers=layers.script_modules.persistent_shapes(),
                 attention=attention,
                 schedules=tuple(schedule.state_for(step) for schedule in schedules),
                 place=position,

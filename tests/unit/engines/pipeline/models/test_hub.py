@@ -18,7 +18,7 @@ from elaswave.cli import export
 from elaswave.config import load
 from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.data.dataset import build_dataset
-from elaswave.engines.pipeline.export import _tokenizer
+from elaswave.engines.pipeline.export.tokenizers import find_tokenizer
 from elaswave.engines.pipeline.models.hub import download_weights
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import write_config
@@ -238,10 +238,10 @@ def test_a_filled_cache_is_enough_offline(hub, go_offline, has_tokenizer, is_who
 def test_an_export_says_why_it_has_no_tokenizer(hub, capfd):
     pinned()
     hub.fail(429)
-    assert _tokenizer(NAME, "") is None
+    assert find_tokenizer(NAME, "") is None
     assert "status 429" in capfd.readouterr().err
     hub.failures.clear()
-    assert _tokenizer(NAME, "").encode("Day") == [299]
+    assert find_tokenizer(NAME, "").encode("Day") == [299]
 
 
 @pytest.mark.processes  # downloads and gigabytes don't belong in `make check`

@@ -1,0 +1,9 @@
+"""Writes checkpoints of a model of `transformers` as the folder that `save_pretrained` would write.
+
+`pretrained` has the steps: `models` builds the model, `tensors` fills it, `original` adds what only the original files
+have, and `tokenizers` finds its tokenizer.
+"""
+
+from elaswave.engines.pipeline.export.pretrained import export_pretrained, write_pretrained
+
+__all__ = ["export_pretrained", "write_pretrained"]
