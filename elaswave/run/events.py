@@ -86,6 +86,7 @@ class Kind(StrEnum):
     MILESTONE_COMMAND = "milestone_command"
     PLACE = "place"
     RESUMED = "resumed"
+    STAGES = "stages"
     SERVER = "server"
     ERROR = "error"
     SCRIPT_STARTED = "script_started"
