@@ -32,7 +32,7 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--transformers", action="store_true", help=about)
     parser.add_argument("--average", action="store_true", help="write the mean of several checkpoints")
     parser.add_argument("--dtype", choices=DTYPES, help="convert the weights")
-    arguments = parser.parse_intermixed_args(list(argv))
+    arguments = parser.parse_args(list(argv))
     if arguments.transformers and (arguments.universal or arguments.state):
         raise ConfigError("--transformers", True, "use it without --universal and --state")
     if arguments.universal and arguments.state:

@@ -72,7 +72,7 @@ class MilestoneCommands:
         self._wait(job, Deadline(wait_s))
         self._backlog.may_start = False
         if not (member.has_finished or member.leaving.has_job_stopped):
-            return  # the job may go on after this worker's error; if it ends, so does the agent, and with it the command
+            return  # the job may go on after this worker's error; otherwise the command ends with the agent
         self._backlog.cut_off()
         if unfinished := [str(path) for path in self._backlog.open if path not in self._reported]:
             more = f" and {len(unfinished) - 1} more" if unfinished[1:] else ""

@@ -56,7 +56,9 @@ def _code_of(checkpoint: Path) -> Mapping[str, str]:
 def _prune(written: Path, keep: int) -> None:
     """Delete old checkpoints, except for milestones and those that other code has written."""
     code = _code_of(written)
-    export.prune(written, keep, lambda old: not ((old / folders.MILESTONE_FILE).exists() or changed_code(_code_of(old), code)))
+    export.prune(
+        written, keep, lambda old: not ((old / folders.MILESTONE_FILE).exists() or changed_code(_code_of(old), code))
+    )
 
 
 UNIVERSAL = Format(newest=lambda folder, _run: export.newest(folder), prune=_prune, code=_code_of)

@@ -37,7 +37,6 @@ from elaswave.state.checkpoint.remote import is_remote
 
 KEPT_FILE = "kept.pt"  # what a training loop keeps, but for sharded tensors
 MILESTONE_FILE = "elaswave-milestone"  # marks a milestone whose format has no manifest
-BUFFERS_FILE = "buffers.safetensors"  # the stored buffers of a config's model
 DATA_PREFIX = "data-"  # of the subfolder of one attempt, where folders can't be renamed
 METADATA = ".metadata"  # torch's list of the pieces of sharded tensors
 

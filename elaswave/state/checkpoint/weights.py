@@ -13,7 +13,7 @@ from safetensors.torch import load, save_file
 
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, kept_file
-from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
+from elaswave.state.checkpoint.manifests import BUFFERS_FILE, RESUME_SETTING, Manifest, read_manifest
 from elaswave.state.checkpoint.recutting import by_parameter, read_whole
 from elaswave.state.checkpoint.tensors import PieceTable, buffer_pieces, read_into, read_table
 from elaswave.state.zero.schema import MASTER
@@ -108,7 +108,7 @@ def _check_averageable(one: Stored, other: Stored) -> None:
     """Raise ConfigError unless two checkpoints have the same tensors, and these are not the factors of LoRA."""
     for name in sorted(one.shapes.keys() | other.shapes.keys()):
         if any(factor in name for factor in ADAPTER_FACTORS):
-            why = "the mean of LoRA's factors is not that of the models; export each, and use PEFT's add_weighted_adapter"
+            why = "the mean of LoRA's factors is not that of the models; export each for PEFT's add_weighted_adapter"
             raise ConfigError(AVERAGE_OPTION, True, why)
         if one.shapes.get(name) != other.shapes.get(name):
             told = [f"{x.shapes.get(name, 'missing')} in {x.folder}" for x in (one, other)]
@@ -140,7 +140,7 @@ def read_buffer(folder: Path, table: PieceTable, name: str, shape: Sequence[int]
 
 
 def _buffers_in_file(folder: Path) -> dict[str, torch.Tensor]:
-    file = folder / folders.BUFFERS_FILE
+    file = folder / BUFFERS_FILE
     try:
         return load(file.read_bytes()) if file.is_file() else {}
     except SafetensorError as error:

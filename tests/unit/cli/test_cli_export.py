@@ -1,15 +1,18 @@
 """`elaswave export` gives the parameters of a checkpoint to other programs."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 from safetensors import safe_open
+from safetensors.torch import load_file
 from support.checkpoint_parts import write_metadata
 
 from elaswave.cli.main import main
+from elaswave.config import from_mapping
 from elaswave.run.run_folder import write_config
-from elaswave.state.checkpoint import folders, tensors
+from elaswave.state.checkpoint import folders, kept_file, tensors
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest
 
 SHAPES = {"stack.0.weight": (3, 4), "scale": ()}
@@ -68,3 +71,40 @@ def test_a_run_knows_where_else_its_checkpoints_are(run_folder: Path, tmp_path: 
     file.write_text(file.read_text().replace('"run": ""', f'"run": "{run_folder.name}"'))
     assert main(["export", str(run_folder), target]) == 0
     assert not (run_folder / "x").exists()
+
+
+def save_loop(folder: Path, step: int, **values: torch.Tensor) -> str:
+    """Save the checkpoint of a loop whose one module has the parameter `weight`, and other values as buffers."""
+    shapes = {"0.weight": tuple(values["weight"].shape)}
+    manifest = Manifest(
+        step=step, digest="ab", num_parts=0, scalars={}, shapes=shapes, config={}, corpus="", versions={}
+    )
+    config = from_mapping({}).model_dump(mode="json")
+    path = folders.path_of_step(folder, step)
+    kept_file.write({"kept": [values]}, replace(manifest, config=config), path)
+    return str(path)
+
+
+def test_a_mean_has_the_dtype_and_the_last_counters(tmp_path: Path):
+    saved = [
+        save_loop(tmp_path, n, weight=torch.full((2,), n * 1.0), mean=torch.full((2,), n / 8), count=torch.tensor(n))
+        for n in (1, 2, 6)
+    ]
+    assert main(["export", *saved, str(tmp_path / "mean"), "--average", "--dtype", "float16"]) == 0
+    expected = {"weight": torch.full((2,), 3.0).half(), "mean": torch.full((2,), 3 / 8), "count": torch.tensor(6)}
+    torch.testing.assert_close(load_file(tmp_path / "mean"), expected, rtol=0, atol=0)
+
+
+def test_what_has_no_mean_or_no_such_dtype_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    one, other = (save_loop(tmp_path, n, weight=torch.full((n,), 1e6)) for n in (1, 2))
+    out = str(tmp_path / "out")
+    for words, told in [
+        ([one, other, out], "add --average"),
+        ([one, other, "--average"], "at least two"),
+        ([one, one, other, "--average"], "name the output last"),
+        ([one, other, out, "--average"], "weight is (1,) in"),
+        ([one, out, "--dtype", "float16"], "use bfloat16"),
+        ([one, out, "--dtype", "float16", "--universal"], "only for weights"),
+    ]:
+        assert main(["export", *words]) == 2
+        assert told in capsys.readouterr().err

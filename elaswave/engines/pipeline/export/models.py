@@ -14,7 +14,8 @@ from elaswave.config import Model, settings_in
 from elaswave.engines.pipeline.export.original import OriginalModel
 from elaswave.engines.pipeline.models import hub, kept_files
 from elaswave.engines.pipeline.models.adapters import with_lora
-from elaswave.engines.pipeline.models.huggingface import import_transformers, read_config
+from elaswave.engines.pipeline.models.config_file import read_config
+from elaswave.engines.pipeline.models.huggingface import import_transformers
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint.manifests import Manifest
 

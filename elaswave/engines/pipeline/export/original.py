@@ -17,7 +17,8 @@ from elaswave.base.bundled import path_or_bundled
 from elaswave.base.files import write_file
 from elaswave.config import Model
 from elaswave.engines.pipeline.models import hub
-from elaswave.engines.pipeline.models.huggingface import import_transformers, read_config, weight_files_of
+from elaswave.engines.pipeline.models.config_file import read_config
+from elaswave.engines.pipeline.models.huggingface import import_transformers, weight_files_of
 from elaswave.engines.pipeline.models.kept_files import Original, weights_digest
 from elaswave.engines.pipeline.models.stored_weights import WEIGHTS_INTERNALS, silenced
 from elaswave.errors import ConfigError
@@ -119,7 +120,10 @@ def without_place(model: Any, stored: Iterable[str]) -> list[str]:
         owner = name.rpartition(".")[0]
         return key in names or name in names or owner in modules or f"{prefix}.{owner}" in modules
 
-    return [key for key in stored if not (has_place(key) or COMPUTED.search(key))]
+    def is_of_weight(key: str) -> bool:
+        return has_place(f"{key.rpartition('.')[0]}.weight")
+
+    return [key for key in stored if not (has_place(key) or is_of_weight(key) or COMPUTED.search(key))]
 
 
 def undeclare_head(model: Any) -> list[str]:

@@ -12,18 +12,23 @@ from elaswave.config import settings_in
 from elaswave.engines.pipeline.export.models import Built, build
 from elaswave.engines.pipeline.export.original import OriginalModel, add_to_files, undeclare_head, without_place
 from elaswave.engines.pipeline.export.tensors import convert, fill, left_out_by_peft
-from elaswave.engines.pipeline.export.tokenizers import agree_on_end_of_text, find_tokenizer, stop_at_end_of_turn, stops_of
+from elaswave.engines.pipeline.export.tokenizers import (
+    agree_on_end_of_text,
+    find_tokenizer,
+    stop_at_end_of_turn,
+    stops_of,
+)
 from elaswave.engines.pipeline.models import hub
 from elaswave.engines.pipeline.models.adapters import UNREPEATABLE_INITS
-from elaswave.engines.pipeline.models.huggingface import read_config
+from elaswave.engines.pipeline.models.config_file import read_config
 from elaswave.engines.pipeline.models.tokenizer import files_beside
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.manifests import Manifest
+from elaswave.state.checkpoint.manifests import NOTES_OF_WRITER, Manifest
 from elaswave.state.checkpoint.weights import Weights, converted, open_weights
 
 NAMES_MAX = 3  # in a message
-IGNORED_KEYS = {"transformers_version", "_name_or_path", "dtype", "torch_dtype"}  # of a config, for a comparison
+IGNORED_KEYS = {*NOTES_OF_WRITER, "dtype", "torch_dtype"}  # of a config, for a comparison
 
 
 def export_pretrained(folder: Path, target: Path) -> Manifest:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 lazy from peft import get_peft_model_state_dict
 
+from elaswave.base.log import log
 from elaswave.engines.pipeline.export.models import Built
 from elaswave.engines.pipeline.models.internals import MODELS_INTERNALS
 from elaswave.errors import ConfigError
@@ -21,7 +22,7 @@ type Reader = Callable[[], torch.Tensor]
 
 
 def fill(built: Built, weights: Weights, dtype: torch.dtype) -> None:
-    """Give a model the checkpoints' values, in `dtype`; raise ConfigError if either has a weight that the other lacks."""
+    """Give a model the checkpoints' values, in `dtype`; raise ConfigError if only one of them has some weight."""
     model = built.model
     state = model.state_dict(keep_vars=True)
     readers = _readers(built, weights, state)
@@ -49,6 +50,9 @@ def fill(built: Built, weights: Weights, dtype: torch.dtype) -> None:
 def _readers(built: Built, weights: Weights, state: Mapping[str, torch.Tensor]) -> dict[str, Reader]:
     """Return what reads each of the model's tensors that the checkpoints have."""
     shapes = {name: x for name, x in weights.shapes.items() if name in state or not name.startswith(LOSS_PREFIX)}
+    if own := [name for name in shapes if name not in state and name not in weights.parameters]:
+        log.info(f"transformers has no place for buffers such as {own[0]}; an export without --transformers has them")
+        shapes = {name: shape for name, shape in shapes.items() if name not in own}
     if others := [name for name, shape in shapes.items() if name not in state or state[name].shape != shape]:
         why = f"{others[0]} does not fit the model of {built.source}"
         raise ConfigError("--transformers", str(weights.folder), why)
