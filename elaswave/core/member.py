@@ -105,7 +105,6 @@ class Member(MemberCore):
         self.last_step = config.training.steps
         self.checkpoints = Checkpoints(config, self.run_folder, recorder)
         self.checkpoints.call_while_waiting(partial(show_progress, self))
-        self.milestones = MilestoneCommands(self, self.checkpoints) if config.checkpoint.on_milestone else None
         self.ownership = CheckpointLeases(client, self.checkpoints.run)
         if self.checkpoints.are_on and config.checkpoint.folder and self.checkpoints.folder is not None:
             self.ownership.add_folder(self.checkpoints.folder)
@@ -126,6 +125,8 @@ class Member(MemberCore):
         self.is_in_with_block = False
         self.error_at_loop_exit: Exception | None = None  # occurred while the script left its loop
         self.leaving = Leaving()
+        has_command = bool(config.checkpoint.on_milestone)
+        self.milestones = MilestoneCommands(self, self.checkpoints, self.leaving) if has_command else None
         self.timings = Timings(recorder.clock)
         self.part_fields: PassFields = {}  # details of the current part of a step, for faults that name them
         self._flushes_denormals = False  # the process flushes denormals to zero until it leaves the job

@@ -12,6 +12,7 @@ from threading import Thread
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.core.checkpoints import Checkpoints
+from elaswave.core.leaving import Leaving
 from elaswave.core.member_core import MemberCore
 from elaswave.core.milestones.backlog import Backlog, JobState, Result
 from elaswave.launch.worker import sandbox_hooks
@@ -32,8 +33,9 @@ STOP_WAIT_S = 2.0  # for the commands of a job that is stopped or has failed; it
 class MilestoneCommands:
     """Runs `checkpoint.on_milestone` while this worker is the job's oldest member. No step waits for it."""
 
-    def __init__(self, member: MemberCore, checkpoints: Checkpoints) -> None:
+    def __init__(self, member: MemberCore, checkpoints: Checkpoints, leaving: Leaving) -> None:
         self._member = member
+        self._leaving = leaving
         self._checkpoints = checkpoints
         self._config = member.config.checkpoint
         logs = None if member.run_folder is None else member.run_folder / LOGS_FOLDER
@@ -65,13 +67,13 @@ class MilestoneCommands:
         self._is_closed = True
         atexit.unregister(self.close)
         member = self._member
-        is_left_behind = member.leaving.has_left and not member.leaving.has_job_stopped
+        is_left_behind = self._leaving.has_left and not self._leaving.has_job_stopped
         if is_left_behind or not member.views.is_recovered or (job := self._job_state()) is None:
             return
         wait_s = self._config.on_milestone_wait_s if member.has_finished else STOP_WAIT_S
         self._wait(job, Deadline(wait_s))
         self._backlog.may_start = False
-        if not (member.has_finished or member.leaving.has_job_stopped):
+        if not (member.has_finished or self._leaving.has_job_stopped):
             return  # the job may go on after this worker's error; otherwise the command ends with the agent
         self._backlog.cut_off()
         if unfinished := [str(path) for path in self._backlog.open if path not in self._reported]:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -170,7 +171,7 @@ def test_a_command_on_another_node_is_awaited_while_that_is_in_the_job():
     assert drain(backlog, job_at(2, node_ids=frozenset("a"))) == {2: ""}
 
 
-def train_with(command, steps, **more):
+def train_alone(monkeypatch, command, steps, **more):
     """Go on to a step with a tiny model in this process, and return the loss and the events."""
     config = {
         "model": {"width": 16, "layers": 1, "heads": 2, "sequence_length": 8},
@@ -178,16 +179,18 @@ def train_with(command, steps, **more):
         "optimizer": {"schedule": "constant", "warmup_steps": 0},
         "checkpoint": settings(command, every_steps=2, folder="saved", resume="auto", **more),
     }
+    run = Path(f"20260101-00000{steps}-run").absolute()
+    run.mkdir()
+    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(run))
     memory = Memory()
     return train(from_mapping(config), recorder=Recorder((memory,))), memory.events
 
 
 def test_a_job_reports_failures_cuts_commands_off_and_catches_up(monkeypatch, capfd):
-    Path("run").mkdir()
-    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(Path("run").absolute()))
+    train_with = partial(train_alone, monkeypatch)
     _, events = train_with(shlex.join(["sh", "-c", "echo sorry; exit 3"]), 2)
     assert [event["problem"] for event in events if event["kind"] == Kind.MILESTONE_COMMAND] == ["exit code 3"]
-    assert Path("run/milestones/step-00000002.log").read_text() == "sorry\n"
+    assert Path("20260101-000002-run/milestones/step-00000002.log").read_text() == "sorry\n"
     assert "exit code 3; its output is in" in capfd.readouterr().err
     assert any("exit code 3" in note.text for note in build_history(events).notes)
     train_with(HOLD, 4, on_milestone_wait_s=0.1)

@@ -65,7 +65,7 @@ def test_a_mean_in_bfloat16_needs_no_original_and_keeps_the_biases_exact():
     shutil.rmtree("base")
     first, second = flat(FIRST), flat(SECOND)
     expected = {name: ((x.double() + second[name]) / 2).float().bfloat16() for name, x in first.items()} | biases
-    options = [FIRST, SECOND, "--average", "--dtype", "bfloat16"]
+    options = ["--average", "--dtype", "bfloat16", FIRST, SECOND]
     torch.testing.assert_close(flat(*options), expected, rtol=0, atol=0)
     model = loaded(*options)
     assert model.dtype is torch.bfloat16
@@ -129,7 +129,7 @@ def test_an_adapter_needs_its_own_base_and_has_no_mean():
     assert {x.dtype for x in load_file("out/adapter_model.safetensors").values()} == {torch.bfloat16}
     assert transformers.AutoConfig.from_pretrained("out/base_config.json").rms_norm_eps == 0.25
     with pytest.raises(ConfigError, match="add_weighted_adapter"):
-        flat(FIRST, SECOND, "--average")
+        flat("--average", FIRST, SECOND)
     make_model("llama", intermediate_size=24).save_pretrained("base")
     with pytest.raises(ConfigError, match="has other weights than the training began with"):
         loaded("saved")
