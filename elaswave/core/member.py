@@ -47,6 +47,7 @@ from elaswave.run.events import Phase, Recorder, Severity, StepPart, as_fields
 from elaswave.run.run_folder import mark_begun
 from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import threads
+lazy from elaswave.core.milestones.commands import MilestoneCommands
 lazy from elaswave.state.numerics import masked_attention  # workers on CPUs don't load it
 
 QUEUED_PASSES_MAX = 4  # passes that may be queued on a device
@@ -124,6 +125,8 @@ class Member(MemberCore):
         self.is_in_with_block = False
         self.error_at_loop_exit: Exception | None = None  # occurred while the script left its loop
         self.leaving = Leaving()
+        has_command = bool(config.checkpoint.on_milestone)
+        self.milestones = MilestoneCommands(self, self.checkpoints, self.leaving) if has_command else None
         self.timings = Timings(recorder.clock)
         self.part_fields: PassFields = {}  # details of the current part of a step, for faults that name them
         self._flushes_denormals = False  # the process flushes denormals to zero until it leaves the job
@@ -214,6 +217,8 @@ class Member(MemberCore):
         self.folder_trial.close()
         self.ownership.close(has_finished=self.has_finished)
         self.collective_backend.close()
+        if self.milestones is not None:
+            self.milestones.close()
         if not self.stays_in_job:
             self.communicator.detach()
             self.communicator.close()
