@@ -112,7 +112,7 @@ class Windows:
                 fail()
             original(*arguments)
 
-        wrap(unsharded_steps, "step_whole", step_unsharded)
+        wrap(unsharded_steps, "step_unsharded", step_unsharded)
         wrap(StepEngine, "_send_update", send_update)
         wrap(LocalShards, "step", step)
         wrap(ShardSnapshot, "apply_update", apply_update)

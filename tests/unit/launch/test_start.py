@@ -35,7 +35,7 @@ def test_no_compiler_is_imported_to_train(tmp_path):
 
 STAGE = """
 import sys, torch
-from elaswave.engines.pipeline.layers.modules import DeferredProducts, backward
+from elaswave.engines.pipeline.layers.split_backward import DeferredProducts, backward
 x = torch.ones(3, requires_grad=True)
 (found,) = backward([2 * x], [torch.ones(3)], [x], DeferredProducts())
 assert found.tolist() == [2, 2, 2]
