@@ -1,7 +1,7 @@
 """The private names of Python, torch and other libraries that ElasWave relies on.
 
 Each engine checks its declaration before the first step. Those of frameworks are in `integrations/internals.py`, or
-beside their engine. `tests/unit/base/test_internals.py` finds names that are missing, and `docs/extending.md` says how
+beside their engine. `tests/unit/base/test_internals.py` finds names that are missing, and CONTRIBUTING.md says how
 to add one.
 
 `rewrites` has the methods that ElasWave replaces whole, and those on whose order of calls it relies. The fields of a

@@ -66,7 +66,7 @@ def with_rate(config: Config, run_folder: Path | None) -> Config:
         return config
     usual = TUNING_RATE if model.lora is None else ADAPTER_RATE
     rate = kept_value(config, stored_settings(config, run_folder), "optimizer", "lr") or usual
-    given = config.model_dump(exclude_unset=True)
+    given = config.model_dump(exclude_unset=True, exclude={"model": {"vocabulary"}})  # a model's may be below bytes'
     with_lr = from_mapping(given | {"optimizer": given.get("optimizer", {}) | {"lr": rate}})
     return with_lr.model_copy(update={"model": model})  # which knows its kept files
 

@@ -8,9 +8,9 @@ import numpy as np
 
 from elaswave.engines.pipeline.data.known_files import FileArray
 from elaswave.engines.pipeline.data.listing import Listing
-from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.state.checkpoint.manifests import FileDigests
 lazy from elaswave.engines.pipeline.data.columns import IGNORED
+lazy from elaswave.engines.pipeline.data.token_files import Shards
 
 DIGEST_BLOCKS = 256
 DIGEST_BLOCK_TOKENS = 1 << 16
@@ -21,16 +21,17 @@ def digest_of(tokens: np.ndarray | FileArray | Shards) -> str:
 
     Of shards, it covers the length of each, blocks of those that a start opens, and the start of their masks.
     """
-    if isinstance(tokens, Shards) and tokens.digest:
-        return tokens.digest
-    parts = tokens.probed() if isinstance(tokens, Shards) else [tokens]
-    digest = hashlib.sha256(str(tokens.lengths).encode() if isinstance(tokens, Shards) and len(parts) > 1 else b"")
+    shards = None if isinstance(tokens, np.ndarray | FileArray) else tokens
+    if shards is not None and shards.digest:
+        return shards.digest
+    parts = [tokens] if shards is None else shards.probed()
+    digest = hashlib.sha256(str(shards.lengths).encode() if shards is not None and len(parts) > 1 else b"")
     for part in parts:
         digest.update(f"{part.dtype} {len(part)}".encode())
         stride = max(DIGEST_BLOCK_TOKENS, -(-len(part) * len(parts) // DIGEST_BLOCKS))
         for start in range(0, len(part), stride):
             digest.update(np.ascontiguousarray(part[start : start + DIGEST_BLOCK_TOKENS]).data)
-    for labels in tokens.probed_labels(DIGEST_BLOCK_TOKENS) if isinstance(tokens, Shards) else ():
+    for labels in () if shards is None else shards.probed_labels(DIGEST_BLOCK_TOKENS):
         digest.update(np.flatnonzero(labels == IGNORED).data)
     return digest.hexdigest()[:16]
 

@@ -39,15 +39,15 @@ from elaswave.engines.pipeline.data.sources import (
     num_samples,
     open_source,
 )
+from elaswave.engines.pipeline.data.stdlib import stdlib_text
 from elaswave.engines.pipeline.data.token_batches import BatchFormat, RowDataset, TokenBatches
-from elaswave.engines.pipeline.data.token_cache import Rows
-from elaswave.engines.pipeline.data.token_files import Shards
-from elaswave.engines.pipeline.data.tokens import stdlib_text
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
 from elaswave.engines.pipeline.models.gpt import MASK
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint.manifests import FileLayout
 lazy from elaswave.engines.pipeline.data.held_out import Subset, hold_out
+lazy from elaswave.engines.pipeline.data.token_cache import Rows
+lazy from elaswave.engines.pipeline.data.token_files import Shards
 lazy from elaswave.engines.pipeline.models.huggingface import check_document_masking
 
 NAMED_FILES_MAX = 50_000  # of which a checkpoint has the digests one by one
@@ -396,6 +396,8 @@ def _open(config: Config, source: Source, number: int, tell: Tell, listing: List
         dataset = call_factory(source.kind_key, source.kind, SOURCE_FACTORIES[source.kind], config, number)
     elif source.kind == "masked":
         dataset = _open_masked(model)
+    elif source.kind == "stdlib" and model.name != "transformers":  # its bytes need none of the readers of files
+        dataset = TokenDataset(np.frombuffer(stdlib_text(), np.uint8), model.sequence_length, model.vocabulary)
     else:
         return _open_tokens(config, source, tell, listing)
     check_size(config, source, len(dataset), f"{len(dataset)} samples")

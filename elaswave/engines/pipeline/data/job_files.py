@@ -27,10 +27,10 @@ from elaswave.engines.pipeline.data.contents import digest_of
 from elaswave.engines.pipeline.data.known_files import KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import READING_THREADS, SOURCES_SHOWN, Listing, listing_of
 from elaswave.engines.pipeline.data.sources import check_untrained, choice_of, file_sources, naming
-from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.errors import ConfigError, DeadlineExceeded
 lazy from elaswave.config.file_lists import is_excluded, listed_paths
 lazy from elaswave.engines.pipeline.data.sample_schedule import STILL_MISSING
+lazy from elaswave.engines.pipeline.data.token_files import Shards
 lazy from elaswave.engines.pipeline.models.hub import TOKENIZER_FILE
 lazy from elaswave.engines.pipeline.models.tokenizer import files_beside
 

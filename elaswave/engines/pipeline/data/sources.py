@@ -13,12 +13,12 @@ from elaswave.config.loading import trained_sources
 from elaswave.config.training import TRAIN, Source
 from elaswave.engines.pipeline.data.files import Choice, Tell, files_of, ignore
 from elaswave.engines.pipeline.data.listing import Listing, listing_of
-from elaswave.engines.pipeline.data.token_cache import Rows
-from elaswave.engines.pipeline.data.token_files import Shards
-from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.data.packing import pack
+lazy from elaswave.engines.pipeline.data.token_cache import Rows
+lazy from elaswave.engines.pipeline.data.token_files import Shards
 lazy from elaswave.engines.pipeline.data.token_folders import in_words
+lazy from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
 lazy from elaswave.engines.pipeline.models import config_file, hub
 lazy from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokenizer
 

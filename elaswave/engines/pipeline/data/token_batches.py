@@ -11,9 +11,9 @@ from torch.nn.utils.rnn import pad_sequence
 
 from elaswave.engines.pipeline.data.contents import digest_of
 from elaswave.engines.pipeline.data.sources import check_vocabulary
-from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.state.checkpoint.manifests import FileLayout
 lazy from elaswave.engines.pipeline.data.columns import DOCUMENT_START, IGNORED
+lazy from elaswave.engines.pipeline.data.token_cache import Rows
 
 
 class RowDataset:

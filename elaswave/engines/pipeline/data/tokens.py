@@ -7,9 +7,7 @@ In CSV, commas, semicolons, tabs or `|` separate columns, whose names match rega
 
 import contextlib
 import lzma
-import sysconfig
 from collections.abc import Iterable, Iterator, Sequence, Sized
-from functools import cache
 from itertools import chain
 from pathlib import Path
 
@@ -24,6 +22,7 @@ from elaswave.engines.pipeline.data import token_cache
 from elaswave.engines.pipeline.data.files import Tell, ignore
 from elaswave.engines.pipeline.data.known_files import FileArray, KnownFile, Reader, know
 from elaswave.engines.pipeline.data.listing import Listing, listing_of
+from elaswave.engines.pipeline.data.stdlib import stdlib_files, stdlib_text
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.errors import ConfigError
@@ -36,7 +35,6 @@ lazy from elaswave.engines.pipeline.data.text_files import joined_bytes, text_pa
 lazy from elaswave.engines.pipeline.models.tokenizer import digests_of, end_of_text, load_tokenizer
 
 Tokens = np.ndarray | FileArray | Shards | Rows
-STDLIB_BYTES_MAX = 4 << 20
 HELD_BYTES_MAX = 16 << 20  # each process holds texts up to this size; larger ones are read from a file that all share
 PROGRESS_S = 5.0  # until the first line of progress; each further one takes twice as long, up to `PROGRESS_S_MAX`
 PROGRESS_S_MAX = 60.0
@@ -65,7 +63,7 @@ def open_tokens(
         if source == "stdlib":
             if not data.tokenizer:
                 return np.frombuffer(stdlib_text(), np.uint8), []
-            listing = Listing(tuple(map(know, _stdlib_files())))
+            listing = Listing(tuple(map(know, stdlib_files())))
         listing = listing or listing_of(source, path, TRAIN)
         for note in listing.notes:
             tell(note)
@@ -223,13 +221,3 @@ def _text_of(row: Row, text: str) -> str:
     except UnicodeEncodeError as error:
         raise row.refuse(f"has half of a character, {text[error.start]!a}; remove it") from error
     return text
-
-
-def _stdlib_files() -> list[Path]:
-    return sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-
-
-@cache
-def stdlib_text() -> bytes:
-    """Return the source of the standard library's top-level modules, in order of name, up to `STDLIB_BYTES_MAX`."""
-    return b"".join(file.read_bytes() for file in _stdlib_files())[:STDLIB_BYTES_MAX]

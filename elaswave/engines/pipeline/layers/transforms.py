@@ -18,7 +18,6 @@ from elaswave.engines.pipeline.layers.dropout import MaskSource, set_streams
 from elaswave.engines.pipeline.layers.embeddings import PROTECTED, NoteRows, forward_with_copies, limited_weights
 from elaswave.engines.pipeline.layers.spec import PipelineModel, ShellLayer
 from elaswave.engines.pipeline.layers.split_backward import splittable_forward
-lazy from elaswave.engines.pipeline.layers.compilation import LayerCompiler
 
 Wrappers = Iterable[tuple[nn.Module, Callable[..., Any]]]
 """Modules, each with a function that is called in place of its `forward`: with that `forward`, then its arguments."""
@@ -30,6 +29,12 @@ class Sharder(Protocol):
     def defer_row_biases(self, layer: nn.Module) -> Wrappers: ...
 
     def shard(self, layer: nn.Module) -> Wrappers: ...
+
+
+class Compiler(Protocol):
+    """Compiles the blocks of a worker's layers; see `compilation`."""
+
+    def wrapper_for(self, name: str, block: nn.Module, /) -> Callable[..., Any]: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +50,7 @@ class LayerOptions:
     name: str = ""
     dtype: torch.dtype = torch.float32
     sharder: Sharder | None = None
-    compiler: "LayerCompiler | None" = None  # noqa: UP037 (a field would resolve the lazy import)
+    compiler: Compiler | None = None
     streams: MaskSource | None = None
     note_rows: NoteRows | None = None
 

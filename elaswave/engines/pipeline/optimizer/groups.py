@@ -9,9 +9,9 @@ from typing import Any
 from elaswave.config import Decay, Optimizer
 from elaswave.engines.pipeline.optimizer.makers import ConfiguredOptimizer
 from elaswave.errors import ConfigError
-from elaswave.state.zero.muon import with_muon
 from elaswave.state.zero.parameter_table import ParameterTable
 from elaswave.state.zero.schema import Groups, MakeOptimizer, groups_by_decay, tiny_optimizer
+lazy from elaswave.state.zero.muon import with_muon
 
 NAMES_SHOWN = 4  # parameters from each end of the model that an error names as examples
 

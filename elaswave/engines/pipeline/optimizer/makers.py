@@ -17,8 +17,8 @@ from elaswave.config import Config, Optimizer
 from elaswave.config.readers import Unread
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import AdamW
-from elaswave.state.zero.muon import Muon
 from elaswave.state.zero.schema import MakeOptimizer
+lazy from elaswave.state.zero.muon import Muon
 
 OPTIMIZERS: Mapping[str, type[torch.optim.Optimizer]] = Registry("optimizer.name", {"sgd": torch.optim.SGD})
 ARGUMENTS = {"beta1": "betas", "beta2": "betas", "eps": "eps", "weight_decay": "weight_decay"}

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.engines.pipeline.data import contents, sources, text_files, tokens
+from elaswave.engines.pipeline.data import contents, sources, stdlib, text_files, tokens
 from elaswave.engines.pipeline.data.dataset import TokenDataset, build_dataset
 from elaswave.engines.pipeline.data.known_files import FileArray
 from elaswave.errors import ConfigError
@@ -41,8 +41,8 @@ def test_standard_library_is_real_text_and_bounded(monkeypatch):
     data = build_dataset(config())
     assert len(data) > 10_000
     assert data.identity() == build_dataset(config()).identity()
-    monkeypatch.setattr(tokens, "STDLIB_BYTES_MAX", 5000)
-    assert len(tokens.stdlib_text.__wrapped__()) == 5000
+    monkeypatch.setattr(stdlib, "STDLIB_BYTES_MAX", 5000)
+    assert len(stdlib.stdlib_text.__wrapped__()) == 5000
 
 
 def test_text_is_a_file_or_a_folder_in_order_of_path(tmp_path):
