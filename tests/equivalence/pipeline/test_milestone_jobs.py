@@ -45,7 +45,12 @@ def test_commands_run_once_through_a_kill(tmp_path: Path) -> None:
         "checkpoint.on_milestone": shlex.join([sys.executable, "command.py", "{path}"]),
         "run.callbacks": json.dumps(["patient:Patient"]),
     }
-    options = ["--workers=2", "--spares=0", "--run.folder=runs", *(f"--{key}={value}" for key, value in settings.items())]
+    options = [
+        "--workers=2",
+        "--spares=0",
+        "--run.folder=runs",
+        *(f"--{key}={value}" for key, value in settings.items()),
+    ]
     command = [sys.executable, "-m", "elaswave", "launch", "run.toml", *options]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=4 * WAIT_TIMEOUT_S)
     assert done.returncode == 0, done.stderr
