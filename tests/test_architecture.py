@@ -179,9 +179,11 @@ WRITING_CALLS = re.compile(
 )
 OWN_WRITES = {
     "the writers themselves, and those that give them a file's bytes": """
-        base/files state/checkpoint/{folders,remote,uploads,saved_values} script/loop/main_worker/handover""",
+        base/files state/checkpoint/{folders,remote,uploads,saved_values} script/loop/main_worker/handover
+        core/milestones/records""",
     "tensors and tokens, or a library's model": """
-        state/checkpoint/{export,tensors,verified_reads} state/mapped_tensors engines/pipeline/export
+        state/checkpoint/{export,tensors,verified_reads,weights} state/mapped_tensors
+        engines/pipeline/export/pretrained
         engines/pipeline/data/token_cache engines/pipeline_script/trainings integrations/deepspeed/checkpoints
         integrations/sharding/pretrained""",
     "what the script or its framework asks to write, as it would be without the job": """

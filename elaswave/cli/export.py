@@ -12,7 +12,7 @@ from elaswave.run.run_folder import find_run
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import refuse_damaged
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING
-lazy from elaswave.engines.pipeline.export import write_pretrained
+lazy from elaswave.engines.pipeline.export.pretrained import write_pretrained
 lazy from elaswave.state.checkpoint import export
 lazy from elaswave.state.checkpoint.weights import open_weights
 

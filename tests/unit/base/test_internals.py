@@ -32,7 +32,7 @@ CHECKED_FOR = {
     "launch/restarts/agent/": "torchrun",
     **dict.fromkeys(("script/data/streams", "script/data/sharded_stream"), "datasets"),
     **dict.fromkeys(("engines/pipeline/", "state/zero/imitation"), "pipeline"),
-    "engines/pipeline/models/": "models",
+    **dict.fromkeys(("engines/pipeline/models/", "engines/pipeline/export/"), "models"),
     "engines/sharded/": "fsdp",
     **dict.fromkeys(("engines/deepspeed/", "integrations/deepspeed/"), "deepspeed"),
     "integrations/interface/launched": "accelerate",
@@ -58,7 +58,9 @@ OWN_NAMES |= {"_pauses", "_counts_first", "_pause_between_rounds", "_held", "_su
 NOT_RELIED_ON = {
     "integrations/trainer/checkpoints.py": "_internal_call",  # an argument of the public `save_model`
     "engines/pipeline/models/stored_weights.py": "_is_hf_initialized",  # only saves drawing values that are overwritten
+    "engines/pipeline/export/tensors.py": "_is_hf_initialized",  # likewise
     # of elaswave's own objects
+    "config/training.py": "_kept_folder",
     "integrations/ewc_trainer.py": "_given_job",
     "control/service/node.py": "_index _has_left",
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
@@ -90,6 +92,7 @@ NOT_RELIED_ON = {
     "integrations/trainer/metrics.py": "_num_tokens _flos _tokens _items _training",
     "integrations/trainer/steps.py": "_flos _tokens _items _training",
     "integrations/trl/metrics.py": "_terminated_length",
+    "state/checkpoint/manifests.py": "_name_or_path",
     "reports/sinks.py": "_s",
     "engines/pipeline/layers/code_variables.py": "_GLOBAL",
     "script/loop/checkpoints/resume.py": "_hooks",

@@ -3,7 +3,3 @@
 `pretrained` has the steps: `models` builds the model, `tensors` fills it, `original` adds what only the original files
 have, and `tokenizers` finds its tokenizer.
 """
-
-from elaswave.engines.pipeline.export.pretrained import export_pretrained, write_pretrained
-
-__all__ = ["export_pretrained", "write_pretrained"]

@@ -25,17 +25,10 @@ from elaswave.engines.pipeline.models.tokenizer import files_beside
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import NOTES_OF_WRITER, Manifest
-from elaswave.state.checkpoint.weights import Weights, converted, open_weights
+from elaswave.state.checkpoint.weights import Weights, converted
 
 NAMES_MAX = 3  # in a message
 IGNORED_KEYS = {*NOTES_OF_WRITER, "dtype", "torch_dtype"}  # of a config, for a comparison
-
-
-def export_pretrained(folder: Path, target: Path) -> Manifest:
-    """Write the checkpoint in `folder` to `target` in float32, and return its manifest; see `write_pretrained`."""
-    with open_weights([folder]) as weights:
-        write_pretrained(weights, target)
-        return weights.manifest
 
 
 def write_pretrained(weights: Weights, target: Path, dtype: torch.dtype | None = None) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 lazy from transformers.modeling_rope_utils import RopeParameters
 
 from elaswave.base.encoding import read_text
+from elaswave.base.files import write_file
 from elaswave.base.plugins import import_optional
 from elaswave.base.spelling import did_you_mean
 from elaswave.config import Model
@@ -61,7 +62,7 @@ def _parse(values: Mapping[str, Any], model: Model) -> Any:
     """Let transformers read these values as it reads a file; only that way does it apply all of its conversions."""
     transformers = import_optional("transformers", "model.name", "transformers")
     with tempfile.TemporaryDirectory(prefix="elaswave-") as folder:
-        Path(folder, hub.CONFIG_FILE).write_text(json.dumps(values))
+        write_file(Path(folder, hub.CONFIG_FILE), json.dumps(values))
         try:
             return transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         except Exception as error:  # its checks of fields have classes of their own

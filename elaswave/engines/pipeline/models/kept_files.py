@@ -97,7 +97,7 @@ def keep(config: Config, run_folder: Path | None, *, needs_tokenizer: bool) -> M
             _temporary_folders.append(tempfile.TemporaryDirectory(prefix="elaswave-"))
             folder = Path(_temporary_folders[-1].name)
             for name, content in files.items():
-                (folder / name).write_bytes(content)
+                write_file(folder / name, content)
     return model.kept_in(folder, config_file.values_in(folder, model))
 
 

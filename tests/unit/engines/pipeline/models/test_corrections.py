@@ -14,7 +14,7 @@ from support.scripts.pretrained_script import train as train_by_script
 
 import elaswave as ew
 from elaswave.config import Model, Parallelism
-from elaswave.engines.pipeline.export import export_pretrained
+from elaswave.engines.pipeline.export.pretrained import write_pretrained
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models import comparison, huggingface
 from elaswave.engines.pipeline.models.build import build_model
@@ -24,6 +24,7 @@ from elaswave.integrations.deepspeed.pipeline import Pipeline
 from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.checkpoint.export import read_parameters
 from elaswave.state.checkpoint.manifests import read_manifest
+from elaswave.state.checkpoint.weights import open_weights
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
 HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
@@ -60,7 +61,8 @@ def save_with_head(folder, *, differs=True, is_pickled=False):
 
 
 def exported(checkpoint):
-    export_pretrained(checkpoint, checkpoint.parent / "exported")
+    with open_weights([checkpoint]) as weights:
+        write_pretrained(weights, checkpoint.parent / "exported")
     return transformers.AutoModelForCausalLM.from_pretrained(checkpoint.parent / "exported")
 
 
