@@ -100,7 +100,7 @@ def _keep_model(config: Config, model: Any, member: Member) -> None:
         from elaswave.launch.worker.arrival import starts_as_main
         from elaswave.run.telling import tell_warning
 
-        member.checkpoints.model_files = files_to_save(config, model.first_weights.files)
+        member.checkpoints.set_model_files(files_to_save(config, model.first_weights.files))
         if model.untrained and starts_as_main():
             tell_warning(member.recorder, model.untrained)
 

@@ -64,7 +64,7 @@ def _is_thread_ending(thread: int) -> bool:
 
 def _ask[T](pid: int, question: Callable[[psutil.Process], T], default: T) -> T:
     """Return what psutil tells of a process; the `default` if that has ended, or is hidden."""
-    with contextlib.suppress(psutil.Error):
+    with contextlib.suppress(psutil.Error, ValueError):  # the latter for a negative pid
         return question(psutil.Process(pid))
     return default
 

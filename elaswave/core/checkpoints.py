@@ -154,6 +154,9 @@ class Checkpoints(CheckpointWriter):
         if digest:
             self.code.setdefault("model", digest)
 
+    def set_model_files(self, files: Mapping[str, bytes]) -> None:
+        self.model_files = files
+
     def set_format(self, checkpoint_format: Format) -> None:
         self.format = checkpoint_format
 

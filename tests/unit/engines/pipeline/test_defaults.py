@@ -82,7 +82,7 @@ def test_a_replacement_has_the_length_that_its_job_has_found():
     assert (config.model.sequence_length, complete(config)) == (299, config)
     write_config("run", config.model_dump(mode="json"))
     write_model(500)
-    assert complete(load(None, ROWS), Path("run")) == config
+    assert complete(load(None, ROWS), Path("run")).model_dump() == config.model_dump()
     assert complete(load(None, ROWS)).model.sequence_length == 499
 
 

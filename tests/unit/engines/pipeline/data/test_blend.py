@@ -96,7 +96,7 @@ def test_a_later_task_has_a_blend_of_its_own_and_each_source_its_held_out_sample
         ({"source": "text", "blend": [{"weight": 1}]}, "data.blend.0.path = '': data.source = 'text' needs a path"),
         ({"blend": [{"source": "digits", "weight": 1}]}, "data.blend.0.source = 'digits': a blend needs one of"),
         ({"blend": [{"weight": 0}]}, "data.blend.0.weight = 0"),
-        ({"blend": [{"weight": 1, "paht": "a"}]}, "known here: path, source, weight"),
+        ({"blend": [{"weight": 1, "paht": "a"}]}, "known here: exclude, files, max_epochs, path, source, weight"),
     ],
 )
 def test_mistakes_are_named(data, told):

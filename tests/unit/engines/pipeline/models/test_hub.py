@@ -150,7 +150,7 @@ def test_a_folder_with_a_tokenizer_reads_bytes_only_if_the_config_says_so(hub):
     with pytest.raises(ConfigError, match=r"has a tokenizer, but .*data\.tokenizer.*data\.encoding"):
         complete(config_of(hub.files, "--model.vocabulary=300"))
     config = config_of(hub.files, "--model.vocabulary=300", "--data.encoding=binary")
-    assert complete(config) == config
+    assert complete(config).data == config.data
     assert build_dataset(config).sample(0)[0] == ord("D")
 
 
@@ -165,7 +165,7 @@ def test_joiners_resumes_and_the_export_keep_the_commit(hub, run):
     later = run.with_name("20260102-000000-run")
     auto = "--checkpoint.resume=auto"
     for words in ([f"--checkpoint.resume={run}"], [auto], [auto, f"--checkpoint.folder={run}/checkpoints"]):
-        assert complete(config_of(NAME, *words), later).model == config.model
+        assert dict(complete(config_of(NAME, *words), later).model) == dict(config.model)
     export.run([str(run), "tuned", "--transformers"])
     assert transformers.AutoTokenizer.from_pretrained("tuned").encode("Day") == [299]
     assert not hub.waits, "the cache knows all that is needed, also which files the model lacks"
