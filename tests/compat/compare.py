@@ -158,7 +158,7 @@ def cli(old, new, found):
             where = f"elaswave {name} {flag}"
             if match["required"] and not one["required"]:
                 found.breaks(where, "is required now")
-            if match["takes"] != one["takes"] and (str(one["takes"]), match["takes"]) != ("1", "+"):
+            if match["takes"] != one["takes"]:
                 found.breaks(where, f"took {one['takes']} values, takes {match['takes']}")
             if match["default"] != one["default"]:
                 found.breaks(where, f"default was {one['default']!r}, is {match['default']!r}")
