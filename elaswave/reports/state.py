@@ -517,6 +517,8 @@ class RunState:
     def _on_place(self, event: RawEvent) -> tuple[str, Tone] | None:
         return (str(event["message"]), Tone.CALM) if event["message"] else None
 
+    _on_stages = _on_place
+
     def _on_scales(self, event: RawEvent) -> tuple[str, Tone]:
         """Return the message of an event about the fixed-point scales of the gradient sums."""
         return f"step {event.get('step')}: {event['message']}", Tone.CALM

@@ -37,7 +37,7 @@ def test_a_script_leaves_its_loop_and_another_start_goes_on(job: TrainJob):
     assert read_manifest(saved).step == 3
     assert {e["reason"] for e in job.events if e["kind"] == "left"} == {"ended by the script"}
 
-    alone = job.torchrun(2, command=command("one", *kept))
+    alone = job.torchrun(2, command=command("one", *kept), environment={"ELASWAVE_MAY_DIFFER": "1"})
     assert job.ended(alone) == 1, job.story()
     shown = job.output(alone)
     assert f"resumes from {saved}" in shown

@@ -19,9 +19,9 @@ SPEECH = re.compile(r"step (\d+) loss (\S+)")
 
 
 @cache
-def alone(what: str, *settings: str, status: int = 0) -> str:
+def alone(what: str, *settings: str, status: int = 0, **variables: str) -> str:
     """What the script prints in one process."""
-    done = warm.run([SCRIPT, what, *settings], timeout_s=150)
+    done = warm.run([SCRIPT, what, *settings], timeout_s=150, **variables)
     assert done.returncode == status, done.stderr
     return done.stdout + done.stderr * (status > 0)
 
@@ -180,13 +180,15 @@ def test_a_loop_is_left_and_gone_on_with(job: TrainJob, tmp_path: Path):
     assert "SIGINT: ending after the current step" in told
     assert "stopped after step 6 of " in told
     assert f" interrupted {' '.join(plain)}\n" in told.partition("To resume: ")[2], "the same command finds it"
-    again = alone("images", *plain)
+    assert "argument 1 was interrupted, and is images" in alone("images", *plain, status=1)
+    same_training = {"ELASWAVE_MAY_DIFFER": "1"}
+    again = alone("images", *plain, **same_training)
     assert "step 6 " not in again
     assert bits(again) == bits(whole)
     first = job.torchrun(2, command=[SCRIPT, "leave-all", *kept])
     assert job.ended(first) == 0, job.story()
     assert (job.run_folder / "checkpoints" / "step-00000004").is_dir()
-    again = job.torchrun(1, command=[SCRIPT, "images", *kept])
+    again = job.torchrun(1, command=[SCRIPT, "images", *kept], environment=same_training)
     assert job.ended(again) == 0, job.story()
     assert "step 4 " not in job.output(again)
     assert bits(job.output(again)) == bits(whole)
