@@ -22,13 +22,20 @@ STAGES = ("pre", "mid", "long", "sft")
 FAULTS = """
 fault = [
     { what = "kill", ranks = [1], step = 2, phase = "backward" },
-    { what = "term", ranks = [0], step = 4, notice_s = 120 },
-    { what = "hold", ranks = [0], step = 5, phase = "forward", for_s = 3 },  # so the stop comes before the last step
+    { what = "hold", ranks = [0], step = 6, phase = "forward", for_s = 3 },  # so the stop comes before the last step
 ]
 """
 WITH_FAULTS = """
 elaswave() {
-    if [ "$1" = launch ]; then command elaswave "$@" --faults faults.toml || true; fi
+    if [ "$1" = launch ]; then
+        : > stopped.log
+        "$(type -P elaswave)" "$@" --faults faults.toml >> stopped.log 2>&1 &
+        job=$!
+        grep -q "checkpoint of step 4" <(tail -n +1 -s 0.1 -f --pid "$job" stopped.log)
+        kill -TERM "$job"
+        wait "$job" || true
+        cat stopped.log
+    fi
     command elaswave "$@"
 }
 """
@@ -66,6 +73,7 @@ def check_recipe(folder: Path, programs: Path) -> None:
     with ThreadPoolExecutor() as threads:
         _, output = threads.map(run_recipe, places, 2 * [programs], (False, True))
     assert [output.count(f"resumes from {stage}/") for stage in STAGES] == [1] * len(STAGES), output
+    assert len(re.findall(r"stopped after step [4-7] ", output)) >= len(STAGES), output
     events = "".join(file.read_text() for file in places[1].glob("runs/2*/events/*.jsonl"))
     assert len(re.findall(r'"what": ?"kill"', events)) == len(STAGES)
     for file in ("base/model.safetensors", "release/model.safetensors", "release/config.json"):

@@ -106,6 +106,7 @@ def test_what_a_group_cannot_cut_is_refused(one_group, tmp_path: Path) -> None:
         train_alone(tmp_path, parallelism={"tensor": 2}, model=model)
 
 
+@pytest.mark.slow
 def test_a_transform_from_outside_the_package_survives_a_kill(starter, tmp_path: Path, one_group) -> None:
     config = CONFIG.replace("[model]", '[model]\nname = "support.models.rounding:RoundedGPT"')
     healthy = history_of(starter, tmp_path / "healthy", workers=2, config=config, overrides=[TENSOR])

@@ -36,6 +36,7 @@ PARTS = {
     "engines/sharded/fsdp/meshes.py": "fsdp-resharding",
     "engines/sharded/fsdp/unit_collectives.py": "fsdp-resharding",
     "integrations/interface/loops/batch_route.py": "script-loop",
+    "integrations/ranks/stale_tensors.py": "rank-group",
     "launch/agent/local_agent.py": "torchrun-agent",
     "launch/worker/import_hooks.py": "its callers declare what they do with it",
     "integrations/trial/site_hook.py": "trial-start",

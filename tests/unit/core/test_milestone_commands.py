@@ -110,6 +110,7 @@ def test_a_command_that_cannot_work_is_refused(section, told):
         from_mapping({"checkpoint": section})
 
 
+@pytest.mark.slow
 def test_a_later_worker_runs_only_what_is_left():
     save(2, "")
     for step in (3, 4, 6):
@@ -119,6 +120,7 @@ def test_a_later_worker_runs_only_what_is_left():
     assert calls() == [4, 6]
 
 
+@pytest.mark.slow
 def test_a_requeued_job_runs_its_own_command_for_the_run_before():
     save(2, "other", "before")
     origin = save(4, NOTE, "before")
@@ -126,6 +128,7 @@ def test_a_requeued_job_runs_its_own_command_for_the_run_before():
     assert drain(Backlog(NOTE, "later", None), job_at(4, origin=origin)) == {4: ""}
 
 
+@pytest.mark.slow
 def test_a_command_outlives_its_worker_and_leaves_no_process(monkeypatch):
     save(2, HOLD)
     monkeypatch.setenv(PARENT_PID, str(os.getpid()))
@@ -146,6 +149,7 @@ os.killpg(0, 9)
     until(is_gone)
 
 
+@pytest.mark.slow
 def test_a_command_ends_with_its_agent_and_begins_again(monkeypatch):
     checkpoint = save(2, HOLD)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as agent:
@@ -161,6 +165,7 @@ def test_a_command_ends_with_its_agent_and_begins_again(monkeypatch):
     assert calls() == [2, 2]
 
 
+@pytest.mark.slow
 def test_a_command_on_another_node_is_awaited_while_that_is_in_the_job():
     file = record_file(save(2, NOTE))
     drain(Backlog(NOTE, RUN, None), job_at(2))
@@ -186,6 +191,7 @@ def train_alone(monkeypatch, command, steps, **more):
     return train(from_mapping(config), recorder=Recorder((memory,))), memory.events
 
 
+@pytest.mark.slow
 def test_a_job_reports_failures_cuts_commands_off_and_catches_up(monkeypatch, capfd):
     train_with = partial(train_alone, monkeypatch)
     _, events = train_with(shlex.join(["sh", "-c", "echo sorry; exit 3"]), 2)
