@@ -162,7 +162,7 @@ class Manifest:
         schedules: a recent state of each of a pipeline's schedulers, which saves running it from step 1.
         is_milestone: no run deletes it, whatever its own settings.
         left_out: what the training's result lacks, for which a run that goes on from here ends with status 1.
-        first_weights: a digest of the files of weights that a config names, empty for none; None if it is unknown.
+        first_weights: a digest of a script's, or of the files that a config names, empty for none; None if unknown.
         files: a digest of each file of a config's model that lies beside the manifest, by name.
         arguments: the script's, as workers compare them; None if they are unknown.
         stages: those before this training, oldest first.

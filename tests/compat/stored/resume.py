@@ -25,6 +25,7 @@ from importlib import metadata
 from pathlib import Path
 
 from tokenizers import Tokenizer
+lazy import transformers
 lazy from stored_state import unequal_entries
 
 HERE = Path(__file__).resolve().parent
@@ -78,6 +79,7 @@ LOOPS = {
     "changing_5d33b065": "changing_loop.py",
     "changing_python315": "changing_loop.py",
     "groups_python315": "groups/muon.toml",
+    "life_fc1d955d": "life/job.toml",
 }
 """Stored checkpoints of step 6, and the scripts that made them; `loop` is of 29bf59d."""
 UNEDITED = {"plain_accelerate.py", "ranks_accelerate.py", "ranks_lightning.py"}
@@ -96,6 +98,8 @@ BY_AUTO = {"changing_5d33b065", "changing_python315"}
 """`auto` resumes these, so it must know their script again."""
 ON_STDLIB = {"muon_05ba0b39", "groups_28809884"}
 """These have read the standard library of Python 3.11. They are refused, and go on with other data as the job says."""
+WITHOUT_MODEL = {"life_fc1d955d"}
+"""Their model's folder and their earlier stage are gone, so they can only be resumed."""
 MOVED_BY_ROUNDING = {"own_loop.py": ("/state/0.bias ", "/state/1.running_mean ")}
 """A bias before BatchNorm has only rounding errors for a gradient, which Adam turns into steps. The mean follows."""
 
@@ -239,12 +243,27 @@ def goes_on(place, name):
         line for line in differences(found, expected, 1e-3) if not line.startswith(MOVED_BY_ROUNDING.get(script, ()))
     ]:
         return tell(False, f"{name}: another result: {'; '.join(far[:6])}")
-    if is_of_this_torch(checkpoint) and run_script(place, script, *settings) == expected:
+    if name not in WITHOUT_MODEL and is_of_this_torch(checkpoint) and run_script(place, script, *settings) == expected:
         return tell(False, f"{name}: other bits, and a new run has the stored ones, so the resume is at fault: {other}")
     return tell(True, f"{name}: other last bits, from another torch or processor: {other}")
 
 
+def make_earlier_stage(place, script):
+    """Write a model with biases in its routers, and train it on all files into the folder `earlier`."""
+    config = transformers.AutoConfig.for_model(**json.loads((HERE / script).with_name("sizes.json").read_text()))
+    model = transformers.AutoModelForCausalLM.from_config(config)
+    for name, buffer in model.named_buffers():
+        if name in model.state_dict():
+            buffer.normal_()
+    model.save_pretrained(place / "model")
+    shutil.copy(HERE / "documents/model/tokenizer.json", place / "model")
+    unset = ("--checkpoint.init=", "--checkpoint.init_keeps=[]", "--data.exclude=[]")
+    run_script(place, script, *unset, "--checkpoint.every_steps=12", "--checkpoint.folder=earlier")
+
+
 def make_loop(place, name):
+    if name in WITHOUT_MODEL:
+        make_earlier_stage(place, LOOPS[name])
     told = run_script(place, LOOPS[name], "--checkpoint.every_steps=6", "--checkpoint.folder=saved")
     (HERE / f"{name}.json").write_text(json.dumps(told, indent=1) + "\n")
     shutil.rmtree(HERE / name, ignore_errors=True)

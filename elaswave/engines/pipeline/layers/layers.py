@@ -53,6 +53,7 @@ class Layers:
         salts: by layer, a further part of its random keys, if a group's ranks must draw different numbers.
         norm_limits: the `max_norm` of embeddings, by index of the parameter.
         structure: a digest of the kinds of the layers' modules.
+        first_digest: of the first weights that a config names or a script has given; None for drawn ones.
         bias_rates: the step size of routers' biases, by index of the parameter.
         float32_parameters: the indices of the parameters that are not rounded to `training.precision`.
         is_built_in: neither layers nor loss are the user's code.
@@ -132,6 +133,8 @@ class Layers:
             for name, index in self.parameter_table.of_layer(number)
             if name in names
         )
+        named = self.model.first_weights
+        self.first_digest = self.script_modules.sample_digest() if named is None else named.digest
 
     def _list_entries(self) -> list[ScriptLayer | LayerSpec]:
         """Return the model's layers as the script lists them now, followed by the loss layer if there is one."""

@@ -23,6 +23,7 @@ from elaswave.state.numerics.digests import digest_of_all
 ABSENT = "_elaswave_absent"
 """Name of the attribute that marks a script's module of which this worker lacks some weights; a copy for computation
 doesn't have it."""
+SAMPLED_VALUES = 16
 
 
 def with_same_hooks(parameter: nn.Parameter, values: torch.Tensor) -> nn.Parameter:
@@ -140,6 +141,13 @@ class ScriptModules:
     def parameters(self) -> list[nn.Parameter]:
         by_id = {id(parameter): parameter for listed in self.listed.values() for parameter in listed}
         return list(by_id.values())
+
+    def sample_digest(self) -> str | None:
+        """Digest a few values of each weight and buffer, which tells first weights apart; None without any."""
+        tensors = (tensor.data for tensor in (*self.parameters(), *self.buffers().values()))
+        plain = [x for x in tensors if type(x) is torch.Tensor and x.layout is torch.strided and not x.is_meta]
+        samples = (x.reshape(-1)[:: max(1, x.numel() // SAMPLED_VALUES)].tolist() for x in plain)
+        return hashlib.sha256(repr([*samples]).encode()).hexdigest()[:16] if plain else None
 
     def keep_initial(self) -> None:
         """Hold on to the script's initial weights before training replaces them, as an early failure needs them."""

@@ -193,7 +193,6 @@ class ShardSaver:
     ) -> CheckpointPart:
         """Describe the part of a step's checkpoint that has the shard `index`; `digest` is the whole state's."""
         layers, attention, schedules, position = self._model_after(step)
-        first = layers.model.first_weights
         if writes := self._member.body.writes(to_save=True):
             digest = combine([digest, writes.change])
         return CheckpointPart(
@@ -210,7 +209,7 @@ class ShardSaver:
                 attention=attention,
                 schedules=tuple(schedule.state_for(step) for schedule in schedules),
                 place=position,
-                first_weights=None if first is None else first.digest,
+                first_weights=layers.first_digest,
                 stages=self._member.checkpoints.earlier_stages.read(),
             ),
             buffers=layers.script_modules.buffers(copies=True),

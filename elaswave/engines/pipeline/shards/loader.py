@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from elaswave.base.degrees import Degrees
+from elaswave.communicator.reports import gather_json
 from elaswave.config import DENORMALS_MARK, Denormals, settings_in
 from elaswave.core.checkpoints import agree_on_origin, find_undamaged
 from elaswave.core.denormals import choose_denormals
@@ -20,7 +21,7 @@ from elaswave.engines.pipeline.shards.data_state import DataState
 from elaswave.engines.pipeline.shards.gradients import first_scales
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
 from elaswave.errors import ConfigError
-from elaswave.launch.command import Command, may_differ
+from elaswave.launch.command import MAY_DIFFER, Command, may_differ
 from elaswave.run.event_fields import Placed
 from elaswave.run.events import Severity
 from elaswave.run.telling import tell, tell_warning
@@ -55,6 +56,7 @@ class ShardLoader:
         self._member = member
         self._table = layers.parameter_table
         self._first_weights = layers.model.first_weights
+        self._first_digests = [layers.first_digest]  # for `auto` those of all members, as a script may seed by rank
         self._data = data
         self._optimizer = optimizer
 
@@ -77,6 +79,11 @@ class ShardLoader:
             return f"{SEED_SETTING} = {seeds[0]}, this run has {seeds[1]}"
         if self._has_other_first_weights(manifest):
             return f"{self._key_of_weights()} had other weights"
+        # Only a seeded script makes the same weights again, and perhaps not on another machine, where a run may go on.
+        is_seeded = self._first_weights is None and None not in seeds and not member.training_index
+        is_other = manifest.is_last and manifest.first_weights not in (None, *self._first_digests)
+        if is_seeded and is_other and not (member.config.checkpoint.init or may_differ("weights", os.environ)):
+            return f"the script has begun with other weights ({MAY_DIFFER}=weights allows that)"
         has_init = member.config.checkpoint.init or manifest.setting("checkpoint", "init")
         if has_init and (why := next_stage.why_other_stage(member, manifest)):
             return why
@@ -142,6 +149,7 @@ class ShardLoader:
 
             return find_undamaged(self._member.world(), newest)
         member = self._member
+        self._first_digests = gather_json(member.world(), self._first_digests[0])
         find = partial(
             folders.find_resumable, member.config, member.run_folder, self._why_other_training, member.training_index
         )

@@ -136,11 +136,12 @@ def test_auto_goes_on_with_a_run_of_0_7_whose_weight_decay_counts_by_now():
     assert list(digests(*words, "--optimizer.weight_decay=0.5")) == [5, 6, 7, 8]
 
 
-def tuned(seed: int, *words: str) -> list[float]:
+def tuned(seed: int, *words: str, scale: float = 1.0) -> list[float]:
     """Return the losses of a script with a given layer and a built one, which sets this seed."""
     torch.manual_seed(0)
     data = TensorDataset(torch.randn(20, 4), torch.randn(20, 1))
     layers = [nn.Linear(4, 8), nn.Dropout(0.5), ew.LayerSpec(lambda: nn.Linear(8, 1))]
+    layers[0].weight.data *= scale
     torch.manual_seed(seed)
     losses = []
     with ew.join(load(None, [*SIZES, "--elasticity.script_state=off", *words])) as job:
@@ -156,6 +157,16 @@ def tuned(seed: int, *words: str) -> list[float]:
 
 def test_a_scripts_seed_counts_as_the_setting_does_unless_that_is_given():
     assert tuned(1) == tuned(2, "--training.seed=1") != tuned(2)
+
+
+def test_auto_does_not_return_a_seeded_scripts_result_for_other_first_weights():
+    words = [*saving("first"), "--checkpoint.resume=auto"]
+    whole = tuned(1, *words)
+    assert tuned(1, *words) == []
+    with pytest.raises(ConfigError, match="the script has begun with other weights"):
+        tuned(1, *words, scale=2.0)
+    Path("first/step-00000008").rename("last")
+    assert tuned(1, *words, scale=2.0) == whole[4:], "an unfinished run goes on, as on a machine that draws otherwise"
 
 
 @pytest.mark.parametrize("resume", ["auto", "first"])
