@@ -24,7 +24,7 @@ def digest_of(tokens: np.ndarray | FileArray | Shards) -> str:
     shards = None if isinstance(tokens, np.ndarray | FileArray) else tokens
     if shards is not None and shards.digest:
         return shards.digest
-    parts = [tokens] if shards is None else shards.probed()
+    parts = [tokens] if isinstance(tokens, np.ndarray | FileArray) else tokens.probed()
     digest = hashlib.sha256(str(shards.lengths).encode() if shards is not None and len(parts) > 1 else b"")
     for part in parts:
         digest.update(f"{part.dtype} {len(part)}".encode())

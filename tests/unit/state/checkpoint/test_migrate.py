@@ -44,7 +44,9 @@ def test_a_stored_manifest_has_only_todays_settings_and_a_warning(path):
     manifest = read_manifest(path.parent)
     for section, settings in Config().model_dump().items():
         assert manifest.config.get(section, {}).keys() <= settings.keys()
-    is_of_this_release = path.parts[-3].startswith(("groups_", "muon_", "steered_", "changing_5d", "changing_python"))
+    is_of_this_release = path.parts[-3].startswith(
+        ("groups_", "life_", "muon_", "steered_", "changing_5d", "changing_python")
+    )
     assert ("differs from here on" in migrate.warning(manifest.rules)) != is_of_this_release
 
 
