@@ -281,6 +281,10 @@ class Layers:
 
         In float32, the copy of a script's module reuses its parameters, except tied ones that an earlier layer defines.
         """
+        return self.build_unfilled(number, reused_dtype=dtype)
+
+    def build_unfilled(self, number: int, reused_dtype: torch.dtype | None = None) -> nn.Module:
+        """Build layer `number` without values for its weights, but with a script's own parameters of `reused_dtype`."""
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
             return self.build_uninitialised(number)
@@ -291,7 +295,7 @@ class Layers:
         reused_ids = {
             id(parameter)
             for name, parameter in self._of_script(number).items()
-            if (number, name) in defining_uses and dtype is parameter.dtype
+            if (number, name) in defining_uses and reused_dtype is parameter.dtype
         }
         return self._copy_script_module(
             number,

@@ -165,7 +165,7 @@ class ShardedLayers(Layers):
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
         """Build a whole layer that has only this rank's experts; its `sharder` gives it the rank's shapes."""
         with self._needing_experts_of(self.group.rank):
-            return self.whole.build_for_computation(number, torch.float32)
+            return self.whole.build_unfilled(number)  # shards are copies, and this worker may lack a script's weights
 
     def sharder(self, number: int) -> LayerSharder:
         """Return layer `number`'s sharder. Activations cross a border as sequence shards if either side uses them."""
