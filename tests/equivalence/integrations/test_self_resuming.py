@@ -107,6 +107,7 @@ def test_so_they_do_in_the_trainer(healthy, tmp_path):
 def test_a_new_job_that_resumes_from_both_checkpoints_is_refused(tmp_path):
     variables = {f"ELASWAVE_CHECKPOINT_{name}": value for name, value in (("EVERY_STEPS", "4"), ("RESUME", "auto"))}
     variables["ELASWAVE_CHECKPOINT_FOLDER"] = str(tmp_path / "saved")
+    variables["ELASWAVE_MAY_DIFFER"] = "3"  # the argument with the epochs
     train(tmp_path, "accelerate", epochs=2, environment=variables)
     printed = train(tmp_path, "accelerate", epochs=5, status=1, environment=variables)
     assert f"the script has opened {tmp_path}/out/last.pt, which the run of this checkpoint has written" in printed
