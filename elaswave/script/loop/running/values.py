@@ -48,6 +48,7 @@ class RunningValues:
 
     def __init__(self, loop: LoopCore, hints: Hints) -> None:
         self._loop = loop
+        self._of_replay = dict[tuple[int, Any], tuple[Place, Any]]()  # see `replaying_batches`
         self._hints = hints
         self._known = dict[tuple[Any, int], Knowledge]()  # by the loop's place in the script
         self._knowledge = Knowledge()
@@ -271,12 +272,31 @@ class RunningValues:
         text = states.as_text(terms, self._loop.replay.limit_of(JOURNAL_BYTES_MAX)) if terms else None
         return [] if text is None else [text]
 
+    @contextmanager
+    def replaying_batches(self) -> Generator[None]:
+        """Let layers compute with the attributes that fit the replay's own buffers, such as a cache's length.
+
+        Between its batches they have the journal's values, which the script may read.
+        """
+        of_journal = {key: place.read() for key, (place, _) in self._of_replay.items()}
+        for place, own in self._of_replay.values():
+            place.write(own)
+        try:
+            yield
+        finally:
+            for key, value in of_journal.items():
+                place, _ = self._of_replay[key]
+                self._of_replay[key] = place, place.read()
+                place.write(value)
+
     def take_results(self, texts: Sequence[str]) -> None:
         """Set running values to the journal's `results` in a replay, so that the script decides as the others have."""
         self._site = self._find_site() if texts else None
         for path, start, term in states.from_text(texts[0], self._loop.member.device) if self._site else ():
             value = tracing.evaluate(term, [])
             if (place := self._place_at(path)) is not None and start is None:
+                if isinstance(place.holder, torch.nn.Module) and place.holder._buffers:
+                    self._of_replay.setdefault((id(place.holder), path[-1]), (place, place.read()))
                 place.write(value)
             elif place is not None:
                 with suppress(TypeError, ValueError, RuntimeError):  # an edited script may have something else there

@@ -86,7 +86,7 @@ class Evaluation(SharedBatches):
         if is_missed or replay.expect(ReplayKind.EVALUATION):
             batch = self._first_batch()
             replay.shortcuts.begin()
-            with restoring(loop.generators.keys):
+            with restoring(loop.generators.keys), loop.running.replaying_batches():
                 yield batch
             self._take_journal_results(results := replay.take(ReplayKind.EVALUATION))
             loop.running.take_results((results or [])[3:])

@@ -102,7 +102,8 @@ class Step(StepState):
         main_tasks.before_update()
         if self._is_replayed():
             assert caller is not None  # an explicit state has no replay
-            yield from self._replayed_batches(caller)
+            with loop.running.replaying_batches():
+                yield from self._replayed_batches(caller)
             self._take_journal_results(results := loop.replay.take(ReplayKind.PASS))
             loop.running.take_results((results or [])[6:])
             self.whole = True
