@@ -18,7 +18,8 @@ from torch.nn import functional
 from elaswave.engines.pipeline.layers.spec import EAGER, MODEL_ERRORS
 from elaswave.engines.pipeline.losses.auxiliary import LossPart
 from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL
-from elaswave.engines.pipeline.models.cutting import PartNames, loss_of, set_training
+from elaswave.engines.pipeline.models.cutting import PartNames, set_training
+from elaswave.engines.pipeline.models.head import loss_of
 from elaswave.errors import ConfigError
 
 OTHER_VALUES = "computes other values when it is cut into layers; train it whole, in a loop of your own: docs/loop.md"

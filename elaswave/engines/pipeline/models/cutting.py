@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import nn
@@ -40,9 +40,9 @@ from elaswave.engines.pipeline.layers.spec import (
     keep_attributes,
     styles_of,
 )
-from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
-from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, HeadOutput, logits_in, next_token_loss
 from elaswave.engines.pipeline.models import plain_batches
+from elaswave.engines.pipeline.models.activations import Activations
+from elaswave.engines.pipeline.models.head import ROUTER_LOSS, through_head, zero_loss
 from elaswave.engines.pipeline.models.internals import MODELS_INTERNALS
 from elaswave.engines.pipeline.parallel.plan import (
     BY_EXPERT,
@@ -57,8 +57,6 @@ from elaswave.engines.pipeline.parallel.plan import (
 from elaswave.errors import ConfigError
 
 PROBE_SHAPE = (3, 5)  # of tokens; sequence shards then differ in size, and end within a sample
-ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
-Z_LOSS = "z_loss_coefficient"  # of a model that keeps the normalizer of its softmax near 1
 
 
 class InseparableBlocks(Exception):
@@ -112,26 +110,6 @@ def find_cuts(model: Any, setting: str) -> list[PartNames]:
         why = "cannot be cut into layers; train it whole, in a loop of your own: see docs/loop.md"
         raise ConfigError(setting, type(model).__name__, why)
     return cuts
-
-
-def _router_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
-    """Return the routers' load-balancing loss times the number of targets, by which the step divides again."""
-    return output[1].mean() * int((targets != IGNORED_LABEL).sum())
-
-
-def _z_loss(coefficient: float, output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
-    """Return the z-loss of a micro-batch times its targets; as in transformers, it is a mean over all positions."""
-    mean = logits_in(output).logsumexp(-1).float().square().mean()
-    return mean * (coefficient * int((targets != IGNORED_LABEL).sum()))
-
-
-def loss_of(model: Any) -> LossPart:
-    """Return the loss that transformers computes for a model's micro-batch, times the number of targets that count."""
-    config = model.config.get_text_config()
-    auxiliary: dict[str, LossPart] = {"router_loss": _router_loss} if getattr(config, ROUTER_LOSS, False) else {}
-    if coefficient := getattr(model, Z_LOSS, None):
-        auxiliary["z_loss"] = partial(_z_loss, coefficient)
-    return WithAuxiliary(next_token_loss, auxiliary) if auxiliary else next_token_loss
 
 
 class CutLM(PipelineModel):
@@ -283,28 +261,6 @@ class HiddenStates(nn.Module):
         return MoeModelOutputWithPast(last_hidden_state=inputs_embeds)
 
 
-class Activations(NamedTuple):
-    """What a layer passes to the next."""
-
-    hidden: torch.Tensor  # (batch, sequence, width)
-    attention_mask: torch.Tensor | None = None
-    position_ids: torch.Tensor | None = None
-    router_logits: torch.Tensor | None = None  # (routers so far, tokens, experts)
-    is_plain: bool | None = None  # see `plain_batches`; None if the host wasn't asked
-    token_mask: torch.Tensor | None = None  # false for padding; only for routers, as a mask for attention ends packing
-
-    def without_padding(self) -> torch.Tensor | None:
-        """Return the mask of the tokens that routers count, (batch, sequence); None if all count."""
-        mask = self.attention_mask if self.token_mask is None else self.token_mask
-        return mask if mask is not None and mask.dim() == 2 else None
-
-    def keywords(self, *, are_tokens: bool = False) -> dict[str, torch.Tensor]:
-        """Return these activations as keyword arguments of the model's forward; `hidden` may be tokens."""
-        optional = {"attention_mask": self.attention_mask, "position_ids": self.position_ids}
-        first = {"input_ids" if are_tokens else "inputs_embeds": self.hidden}
-        return first | {name: value for name, value in optional.items() if value is not None}
-
-
 class ModuleLayer(ShellLayer):
     """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model."""
 
@@ -315,7 +271,7 @@ class ModuleLayer(ShellLayer):
         self._is_head = name == parts.head
         self._has_router_loss = getattr(shell.config.get_text_config(), ROUTER_LOSS, False)
         if self._has_router_loss:
-            shell.loss_function = _zero_loss
+            shell.loss_function = zero_loss
         owner = shell.get_submodule(name)
         # Share the module's own tables, so that this layer has its parameters and buffers under the same names.
         self._parameters = owner._parameters
@@ -356,7 +312,9 @@ class ModuleLayer(ShellLayer):
         if self._is_head and not self._has_router_loss and received.is_plain is not None:
             received = Activations(received.hidden, is_plain=True)  # only the routers' loss would need a mask here
         with contextlib.nullcontext() if received.is_plain is None else plain_batches.known_as(received.is_plain):
-            return self._through_head(received) if self._is_head else self._through_base_model(received)
+            if self._is_head:
+                return through_head(self.shell, received, has_router_loss=self._has_router_loss)
+            return self._through_base_model(received)
 
     def _through_base_model(self, received: Activations) -> Any:
         """Run the model below its head, where only this layer computes, and return the next layer's input.
@@ -373,23 +331,6 @@ class ModuleLayer(ShellLayer):
             earlier = [] if received.router_logits is None else [received.router_logits]
             result = result._replace(router_logits=torch.cat([*earlier, torch.stack(logits)]))
         return tuple(result) if any(part is not None for part in result[1:]) else result.hidden
-
-    def _through_head(self, received: Activations) -> Any:
-        """Return the logits for the last hidden states; with a mixture of experts' auxiliary loss, that loss, too."""
-        (shell,) = self._shell
-        if not self._has_router_loss:
-            return shell(inputs_embeds=received.hidden, use_cache=False).logits
-
-        def add_router_logits(module: nn.Module, inputs: object, output: Any) -> None:
-            if module is shell.base_model:  # all copies of a script's module share its hooks
-                output["router_logits"] = () if received.router_logits is None else received.router_logits.unbind()
-
-        # With labels the model adds the routers' loss, by its own formula and weight, to that of `_zero_loss`.
-        labels = torch.full(received.hidden.shape[:2], IGNORED_LABEL, device=received.hidden.device)
-        with shell.base_model.register_forward_hook(add_router_logits):
-            masked = received._replace(attention_mask=received.without_padding())
-            output = shell(**masked.keywords(), labels=labels, use_cache=False)
-        return output.logits, output.loss.reshape(1)
 
 
 def _keep_vectors_in_float32(layer: nn.Module, name: str, patterns: Collection[str]) -> None:
@@ -408,11 +349,6 @@ def set_training(model: nn.Module, mode: bool) -> None:
     """Set the mode as `model.train(mode)` does, but choose no kernels anew, which fails without parameters."""
     for module in model.modules():
         module.training = mode
-
-
-def _zero_loss(logits: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
-    """Stand in for the model's loss function, so that the loss it returns is the routers' loss alone."""
-    return logits.new_zeros((), dtype=torch.float32)
 
 
 def _check_nothing_between_layers(model: Any, parts: PartNames) -> None:

@@ -17,15 +17,8 @@ from elaswave.engines.pipeline.layers.copying import copy_of, note_origins, shar
 from elaswave.engines.pipeline.layers.experts import biases_of
 from elaswave.engines.pipeline.layers.spec import MODEL_ERRORS, ScriptLayer, frozen_to_buffers, model_error
 from elaswave.engines.pipeline.models.comparison import OTHER_VALUES, Probe, separates_documents
-from elaswave.engines.pipeline.models.cutting import (
-    CutLM,
-    ModuleLayer,
-    PartNames,
-    find_cuts,
-    loss_of,
-    set_training,
-    shell_of,
-)
+from elaswave.engines.pipeline.models.cutting import CutLM, ModuleLayer, PartNames, find_cuts, set_training, shell_of
+from elaswave.engines.pipeline.models.head import loss_of
 from elaswave.engines.pipeline.models.libraries import is_instance
 from elaswave.launch.worker.arrival import starts_as_main
 

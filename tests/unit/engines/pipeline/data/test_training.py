@@ -15,7 +15,7 @@ from support.models.corpora import CHAT_TEMPLATE, END, write_llama, write_rows, 
 from elaswave.cli import export
 from elaswave.config import load
 from elaswave.engines.pipeline.models.comparison import separates_documents
-from elaswave.engines.pipeline.models.cutting import Z_LOSS
+from elaswave.engines.pipeline.models.head import Z_LOSS
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
 
