@@ -4,7 +4,16 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
-from pydantic import Field, JsonValue, SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import (
+    Field,
+    JsonValue,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
 from elaswave.base.spelling import did_you_mean
 from elaswave.config.readers import ReadBy, Reader
@@ -407,8 +416,11 @@ class Training(Section):
     denormals: Annotated[Denormals, OF_ANY_JOB] = Denormals.AUTO
     """`flush` sets denormal numbers to zero, as some CPUs are slow with them; `keep` does not. `auto` is `flush` in a
     new run, and a resumed run follows its checkpoint."""
-    activation_checkpointing: Annotated[bool, OF_PIPELINE] = False
-    """Keep only the inputs of layers, and recompute other activations in the backward pass."""
+    activation_checkpointing: Annotated[bool | Share, OF_PIPELINE] = False
+    """Keep only the inputs of layers, and recompute other activations in the backward pass: of all layers, or of a
+    share such as 0.25."""
+    keep_attention: Annotated[bool, OF_PIPELINE] = False
+    """Recomputed layers also keep the output of attention, unless it has dropout."""
     compile: Annotated[bool, OF_PIPELINE] = False
     """Run the layers of a pipeline [compiled](pipeline.md#compilation), which changes the last digits and the
     dropout masks."""
@@ -418,6 +430,20 @@ class Training(Section):
     @classmethod
     def _is_choice(cls, key: str, word: str) -> bool:
         return key == "device" or super()._is_choice(key, word)
+
+    @field_validator("activation_checkpointing", mode="wrap")
+    @classmethod
+    def _check_share(cls, value: object, validate: ValidatorFunctionWrapHandler) -> object:
+        try:
+            return validate(value)
+        except ValidationError:
+            raise ConfigError(
+                "training.activation_checkpointing", value, "give true, false or a share below 1"
+            ) from None
+
+    def recomputes(self, layer: int) -> bool:
+        """Return whether a layer is recomputed. A share is spread evenly, so that it holds for a stage in any cut."""
+        return int((layer + 1) * self.activation_checkpointing) > int(layer * self.activation_checkpointing)
 
     def refuse_skipping(self, why: str) -> None:
         """Raise ConfigError if a setting asks to skip steps."""

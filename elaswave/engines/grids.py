@@ -194,6 +194,6 @@ class _Pipeline:
                 1 - 1 / size
             )
             seconds = max(seconds + pieces * piece_bytes / job.nvlink, BLOCK_LAUNCHES_S)
-        seconds *= 1 + config.training.activation_checkpointing / PASSES
+        seconds *= 1 + config.training.recomputes(layer) / PASSES
         held, _ = self._held_and_shard([layer], 1)
         return seconds + held * (config.training.precision.itemsize + 2 * memory.sum_bytes(config)) / job.device_speed

@@ -103,13 +103,15 @@ def empty_stage(
     *,
     source: Any = None,
     dtype: torch.dtype = torch.float32,
-    checkpointing: bool = False,
+    checkpointing: bool | float = False,
+    keeps_attention: bool = False,
     compiles: bool = False,
     member: Any = None,
 ) -> Parts:
     """The parts of a worker that holds nothing yet."""
     precision = next(each for each in Precision if getattr(torch, each.dtype_name) is dtype)
     training = {"seed": 7, "precision": precision, "activation_checkpointing": checkpointing, "compile": compiles}
+    training["keep_attention"] = keeps_attention
     config = from_mapping({"training": training, "parallelism": {"stages": 2}})
     worker = assemble(config, layers or layers_of(), source or Rows(), member)
     worker.loss.targets_per_step = 1 if worker.loss.is_sum else MICRO_BATCHES * 2 * SEQUENCE

@@ -114,7 +114,8 @@ def check_size(config: Config, *, is_on_cpu: bool) -> None:
         held_elements = max(*profile.unit_elements, sum(profile.unit_elements) // config.parallelism.stages)
         layers = _with_loss(config, _transformer_layers(config)) if is_transformer else [LayerMemory()]
         saved = [layer.saved for layer in layers]
-        saved_by_stage = 0 if config.training.activation_checkpointing else sum(saved) // config.parallelism.stages
+        kept = (size for number, size in enumerate(saved) if not config.training.recomputes(number))
+        saved_by_stage = sum(kept) // config.parallelism.stages
         needed = held_elements * TRAINED_BYTES_MIN + max(*saved, saved_by_stage)
     group_size = config.parallelism.degrees.group_size
     needed //= group_size

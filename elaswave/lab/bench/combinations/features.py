@@ -84,7 +84,8 @@ OF_LAYOUT = (
     Feature("schedule", ("--parallelism.schedule=gpipe", "--parallelism.schedule=1f1b-split"), needs=("stages",)),
     Feature("fluid", ("--parallelism.fluid=true",), 0.25, needs=("stages",)),
     Feature("contiguous", ("--parallelism.zero_layout=contiguous",), 0.3),
-    Feature("recomputation", ("--training.activation_checkpointing=true",), 0.3),
+    Feature("recomputation", tuple(f"--training.activation_checkpointing={share}" for share in ("true", 0.5)), 0.4),
+    Feature("kept attention", ("--training.keep_attention=true",), needs=("recomputation",)),
     Feature("tcp", ("--elasticity.transport=tcp",), 0.25),
     Feature("no standby", ("--spares=0",)),
 )
