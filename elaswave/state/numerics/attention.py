@@ -4,7 +4,7 @@ torch's own activation of these makes every call fail that they don't support, a
 registered that gives them only the kinds of calls with which they have passed a trial on this GPU. No time is measured.
 
 A trial passes if the kernel agrees with torch's, and gives the same bits eight times. A resumed run keeps the kernel
-with which it began.
+with which it began. Calls with the bounds of packed documents, as of `varlen_attn`, are kinds of their own.
 """
 
 import math
@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -40,6 +41,10 @@ PACKAGES = {"FA3": "flash_attn_3", "FA4": "flash_attn_4"}
 FORWARD = "aten::_scaled_dot_product_flash_attention"
 BACKWARD = f"{FORWARD}_backward"
 INNER = "aten::_flash_attention_"  # begins the operations that torch's own kernels of those two call
+VARLEN_FORWARD = f"{INNER}forward"  # given the bounds of packed documents, as by `varlen_attn`
+VARLEN_BACKWARD = f"{INNER}backward"
+ROUTED = (FORWARD, BACKWARD, VARLEN_FORWARD, VARLEN_BACKWARD)
+UNTRIED = ("seqused_k", "alibi_slopes", "block_table", "num_splits", "grad_logsumexp")  # arguments that no trial has
 TRIAL_SHAPE = (2, 8, 1024)  # batch, heads and length: each sum has parts from many blocks, which race if they can
 TRIAL_ROUNDS = 8
 TRIAL_TOLERANCE = 0.02  # of a result's norm; bfloat16 has 8 bits
@@ -111,15 +116,19 @@ class CallVariant:
     head_size: int
     has_groups: bool  # of queries that share their keys
     is_causal: bool
+    is_packed: bool = False  # its tensors are (tokens, heads, size), with the bounds of documents
+    has_window: bool = False
 
     @classmethod
     def of(cls, arguments: Arguments) -> CallVariant:
         query, key = arguments["query"], arguments["key"]
         return cls(
             dtype=query.dtype,
-            head_size=query.size(3),
+            head_size=query.size(-1),
             has_groups=query.size(1) != key.size(1),
             is_causal=arguments["is_causal"],
+            is_packed=query.dim() == 3,
+            has_window=arguments.get("window_size_left") not in (None, -1),
         )
 
 
@@ -133,7 +142,7 @@ class _Router:
         self._default_kernels = {op: present_kernel(op, device_type) for op in names if "." not in op}
         with warnings.catch_warnings(action="ignore"):  # torch tells that a kernel is overridden
             self._handle: Any = registry._registry._FLASH_ATTENTION_IMPLS[name]()
-        self._fast_kernels = {op: present_kernel(op, device_type) for op in (FORWARD, BACKWARD)}
+        self._fast_kernels = {op: present_kernel(op, device_type) for op in ROUTED if op in names}
         # by kind of call: whether the fast kernels have passed their trial
         self._trial_results: dict[CallVariant, bool] = {}
         self._overrides = Overrides(device_type)
@@ -145,13 +154,15 @@ class _Router:
         self._handle.remove()
 
     def _compute(self, op: str, arguments: Arguments) -> Any:
-        return (self._fast_kernels if self._uses_fast_kernels(arguments) else self._default_kernels)[op](arguments)
+        return (self._fast_kernels if self._uses_fast_kernels(op, arguments) else self._default_kernels)[op](arguments)
 
-    def _uses_fast_kernels(self, arguments: Arguments) -> bool:
+    def _uses_fast_kernels(self, op: str, arguments: Arguments) -> bool:
         """Return whether an attention call goes to the fast kernels; the first call of each kind runs their trial."""
         if (
             arguments["dropout_p"]
             or arguments.get("return_debug_mask")
+            or any(arguments.get(name) is not None for name in UNTRIED)
+            or (op.startswith(INNER) and arguments["cum_seq_q"] is None)  # torch's own kernel has been chosen
             or not torch.are_deterministic_algorithms_enabled()
         ):
             return False
@@ -187,12 +198,23 @@ def trial_inputs(variant: CallVariant, device: torch.device) -> Arguments:
     inputs: dict[str, Any] = {"dropout_p": 0.0, "is_causal": variant.is_causal, "return_debug_mask": False}
     for name, num_heads in num_heads_by_input.items():
         values = torch.randn(batch, length, num_heads, variant.head_size, generator=generator, device="cpu")
-        inputs[name] = values.to(device, variant.dtype).transpose(1, 2)
+        values = values.to(device, variant.dtype)
+        inputs[name] = values.flatten(0, 1) if variant.is_packed else values.transpose(1, 2)
+    if variant.is_packed:
+        ends = 0, 1, length - 1, batch * length  # of documents that begin inside the kernels' blocks
+        bounds = torch.tensor(ends, dtype=torch.int32, device=device)
+        window = (length // 3, 0) if variant.has_window else (None, None)
+        inputs |= dict.fromkeys(UNTRIED) | dict.fromkeys(("cum_seq_q", "cum_seq_k"), bounds)
+        inputs |= dict.fromkeys(("max_q", "max_k"), max(b - a for a, b in pairwise(ends)))
+        inputs["window_size_left"], inputs["window_size_right"] = window
     return inputs | {"scale": 1 / math.sqrt(variant.head_size)}
 
 
 def _forward_and_backward(kernels: Mapping[str, Kernel], inputs: Arguments) -> list[torch.Tensor]:
     """Run attention with these kernels, and return its output and the gradients of its inputs."""
+    if "cum_seq_q" in inputs:
+        saved = dict(zip(("out", "logsumexp", "rng_state", "unused"), kernels[VARLEN_FORWARD](inputs), strict=False))
+        return [saved["out"], *kernels[VARLEN_BACKWARD]({**inputs, **saved})]
     names = "out", "logsumexp", "cum_seq_q", "cum_seq_k", "max_q", "max_k", "philox_seed", "philox_offset"
     saved = dict(zip(names, kernels[FORWARD](inputs), strict=False))
     return [saved["out"], *kernels[BACKWARD]({**inputs, **saved})]

@@ -4,7 +4,6 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device
 from elaswave.engines.pipeline.execution.held_layers import HeldLayers
 from elaswave.engines.pipeline.layers import boundary
@@ -49,7 +48,7 @@ class LayerCalls:
         held = self._held
         if start:
             return boundary.from_message(given._replace(tensors=copy_to_device(given.tensors, held.device)))
-        if held.device != CPU and isinstance(first := held.modules[0], ShellLayer):
+        if isinstance(first := held.modules[0], ShellLayer):
             given = first.annotated(given)
         return boundary.cross(cast(copy_to_device(given, held.device), held.weights.dtype), "", may_be_cut=False), ()
 

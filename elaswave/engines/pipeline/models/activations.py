@@ -12,7 +12,7 @@ class Activations(NamedTuple):
     attention_mask: torch.Tensor | None = None
     position_ids: torch.Tensor | None = None
     router_logits: torch.Tensor | None = None  # (routers so far, tokens, experts)
-    is_plain: bool | None = None  # see `plain_batches`; None if the host wasn't asked
+    documents: str | None = None  # see `documents`; None if the host hasn't described them
     token_mask: torch.Tensor | None = None  # false for padding; only for routers, as a mask for attention ends packing
 
     def without_padding(self) -> torch.Tensor | None:

@@ -8,6 +8,7 @@ import contextlib
 import math
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,10 @@ from torch.nn import functional
 from elaswave.engines.pipeline.layers.spec import EAGER, MODEL_ERRORS
 from elaswave.engines.pipeline.losses.auxiliary import LossPart
 from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL
+from elaswave.engines.pipeline.models.activations import Activations
+from elaswave.engines.pipeline.models.attention import BY_DOCUMENTS, by_documents, config_views, is_replaceable
 from elaswave.engines.pipeline.models.cutting import PartNames, set_training
+from elaswave.engines.pipeline.models.documents import find_documents
 from elaswave.engines.pipeline.models.head import loss_of
 from elaswave.errors import ConfigError
 
@@ -41,7 +45,7 @@ class Probe:
         """Run the whole model, which may raise its own errors. With `has_mask`, a token is masked as by padding."""
         tokens = torch.arange(2 * PROBE_TOKENS).view(2, -1) % model.config.get_text_config().vocab_size
         self._inputs = {"input_ids": tokens} | ({"attention_mask": (tokens.cumsum(1) > 0).long()} if has_mask else {})
-        self._name = type(model).__name__
+        self._model = model
         self._loss_sum = loss_sum
         set_training(model, False)
         with torch.compiler.set_stance(EAGER):
@@ -53,7 +57,7 @@ class Probe:
     ) -> tuple[PartNames, bool]:
         """Return the first of the `cuts` into layers that reproduces the logits, and whether also the loss.
 
-        If there is none, a ConfigError names `setting`.
+        It tells whether the model takes the attention by documents. If there is none, a ConfigError names `setting`.
         """
         targets = shifted(self._inputs["input_ids"])
         for parts in cuts:
@@ -64,10 +68,11 @@ class Probe:
                         output = make_layer(parts, name).eval()(output)
                 if is_close(output[0] if isinstance(output, tuple) else output, self.expected.logits):
                     loss = self._loss_sum(output, targets) / (targets != IGNORED_LABEL).sum()
-                    return parts, is_close(loss, self.expected.loss)
+                    has_its_loss = is_close(loss, self.expected.loss)
+                    return replace(parts, by_documents=_takes_documents(self._model)), has_its_loss
             except MODEL_ERRORS:
                 continue
-        raise ConfigError(setting, self._name, OTHER_VALUES)
+        raise ConfigError(setting, type(self._model).__name__, OTHER_VALUES)
 
 
 def separates_documents(model: Any) -> bool:
@@ -91,8 +96,46 @@ def separates_documents(model: Any) -> bool:
                 (gradient,) = torch.autograd.grad(packed[:, PROBE_TOKENS:].square().sum(), shift)
     except MODEL_ERRORS:
         return False
-    is_same = (packed.view_as(alone) - alone).norm() <= PACKED_TOLERANCE * alone.norm()
-    return bool(is_same and not gradient[:, :PROBE_TOKENS].any())
+    return _is_like(packed.view_as(alone), alone) and not gradient[:, :PROBE_TOKENS].any()
+
+
+def _takes_documents(model: Any) -> bool:
+    """Return whether a model computes the same with the attention by documents as with its own, packed and padded.
+
+    It must also keep documents apart. One that doesn't has other mixers of tokens, which read the mask themselves.
+    """
+    if not is_replaceable(model):
+        return False
+    documents = torch.arange(2 * PROBE_TOKENS).view(2, -1) % model.config.get_text_config().vocab_size
+    mask = torch.ones(3, PROBE_TOKENS, dtype=torch.int64)
+    mask[-1, :3] = 0
+    packed = Activations(documents.view(1, -1), position_ids=torch.arange(PROBE_TOKENS).repeat(1, 2))
+    padded = Activations(documents[[0, 1, 1]], attention_mask=mask)
+
+    def logits_of(batch: Activations, documents: str | None = None) -> torch.Tensor:
+        with by_documents(batch, documents) as given:
+            return model(**given.keywords(are_tokens=True), use_cache=False).logits
+
+    views = dict(config_views(model, BY_DOCUMENTS))
+    configs = {module: module.config for module in views}
+    try:
+        with torch.compiler.set_stance(EAGER):
+            expected = logits_of(packed), logits_of(padded)
+            if not _is_like(expected[0].view_as(expected[1][:2]), expected[1][:2]):
+                return False
+            for module, view in views.items():
+                module.config = view
+            results = [logits_of(batch, find_documents(batch)) for batch in (packed, padded)]
+    except MODEL_ERRORS:
+        return False
+    finally:
+        for module, config in configs.items():
+            module.config = config
+    return _is_like(results[0], expected[0]) and _is_like(results[1][mask == 1], expected[1][mask == 1])
+
+
+def _is_like(logits: torch.Tensor, expected: torch.Tensor) -> bool:
+    return bool((logits - expected).norm() <= PACKED_TOLERANCE * expected.norm())
 
 
 # Configs have no common names for their sizes. A name that these patterns miss or mistake can't change a verdict: the

@@ -28,6 +28,7 @@ lazy from transformers.modeling_outputs import MoeModelOutputWithPast
 
 from elaswave.base.degrees import Degrees
 from elaswave.base.formatting import counted
+from elaswave.base.log import log, warn_once
 from elaswave.config import Parallelism
 from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
 from elaswave.engines.pipeline.layers.spec import (
@@ -42,7 +43,9 @@ from elaswave.engines.pipeline.layers.spec import (
 )
 from elaswave.engines.pipeline.models import plain_batches
 from elaswave.engines.pipeline.models.activations import Activations
-from elaswave.engines.pipeline.models.head import ROUTER_LOSS, through_head, zero_loss
+from elaswave.engines.pipeline.models.attention import BY_DOCUMENTS, WITHOUT_MASK, by_documents, config_views
+from elaswave.engines.pipeline.models.documents import MASKED, PLAIN, TEXT_MAX, find_documents, starts_in
+from elaswave.engines.pipeline.models.head import ROUTER_LOSS, Z_LOSS, through_head, zero_loss
 from elaswave.engines.pipeline.models.internals import MODELS_INTERNALS
 from elaswave.engines.pipeline.parallel.plan import (
     BY_EXPERT,
@@ -55,8 +58,12 @@ from elaswave.engines.pipeline.parallel.plan import (
     SPLIT_INPUT,
 )
 from elaswave.errors import ConfigError
+from elaswave.launch.worker.arrival import starts_as_main
 
 PROBE_SHAPE = (3, 5)  # of tokens; sequence shards then differ in size, and end within a sample
+OWN_ATTENTION = "{} keeps its own attention, which needs a mask for packed or padded batches"
+UNUSUAL_PADDING = "a batch has padding inside a sample, or its loss counts the padding, so attention needs a mask"
+COST_OF_MASKS = "It then computes all pairs of a sample's tokens; by estimate, that doubles a step of 8,192 on GPUs"
 
 
 class InseparableBlocks(Exception):
@@ -75,6 +82,7 @@ class PartNames:
     after_blocks: tuple[str, ...]  # norms between the last block and the head
     head: str
     places: Mapping[str, int] = field(default_factory=dict)  # each block's index in its shell; empty: shells list all
+    by_documents: bool = field(default=False, compare=False)  # whether the blocks take the attention by documents
 
     @property
     def layers(self) -> tuple[str, ...]:
@@ -281,16 +289,33 @@ class ModuleLayer(ShellLayer):
         vars(self)["own_block"] = owner if name in (parts.blocks or (parts.trunk,)) else None  # no submodule either
         self._has_all_blocks = self._is_first and not parts.blocks
         MODELS_INTERNALS.check()
+        self._by_documents = parts.by_documents
+        self._has_attention = self._is_first and hasattr(shell.config.get_text_config(), "num_attention_heads")
+        if parts.by_documents:
+            for module, view in config_views(shell, WITHOUT_MASK if self.own_block is None else BY_DOCUMENTS):
+                module.config = view
         _keep_vectors_in_float32(self, name, shell._keep_in_fp32_modules_strict)
         inside = set(self.modules())
         self.around = [part for part in shell.modules() if part not in inside and not isinstance(part, PassThrough)]
 
     def annotated(self, x: Any) -> Any:
-        """Add `is_plain`, whether the batch is neither padded nor packed, to the first layer's inputs on the host."""
-        if self._has_all_blocks:  # it gets the tokens, from which a model may derive a mask of its own
+        """Add the description of their `documents` to the first layer's inputs on the host, unless they are tokens."""
+        if not isinstance(x, Mapping):
             return x
-        inputs = _as_mapping(x)
-        return {**inputs, "is_plain": plain_batches.is_plain(inputs)}
+        batch = _first_activations(x)
+        documents = self._documents_of(batch)
+        if not self._by_documents and documents not in (None, PLAIN, MASKED):
+            starts = starts_in(documents, batch.hidden.shape)
+            documents = PLAIN if batch.attention_mask is None and starts is not None and not starts.any() else MASKED
+        if documents == MASKED and self._has_attention and starts_as_main():
+            why = UNUSUAL_PADDING if self._by_documents else OWN_ATTENTION.format(type(self.shell).__name__)
+            warn_once(log, f"{why}. {COST_OF_MASKS}")
+        # Of more documents than a message's header holds, each layer reads the bounds from the device.
+        return {**x, "documents": documents if documents is None or len(documents) <= TEXT_MAX else None}
+
+    def _documents_of(self, batch: Activations) -> str | None:
+        """Return the description of a batch's documents, and look at its tensors if none has come with it."""
+        return batch.documents or find_documents(batch, counts_padding=bool(getattr(self.shell, Z_LOSS, None)))
 
     def map_router_logits(self, move: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
         passed = Activations(*value) if isinstance(value, tuple) else Activations(value)
@@ -302,28 +327,33 @@ class ModuleLayer(ShellLayer):
         The first layer takes tokens (batch, sequence), or a dict with `input_ids`, and mask or positions. The last one
         gives logits; with the routers' loss, a pair of the logits and that loss, (1,).
         """
-        if self._is_first:
-            passed_on = dict(_as_mapping(x))
-            received = Activations(passed_on.pop("input_ids"), **passed_on)
-        else:
-            received = Activations(*x) if isinstance(x, tuple) else Activations(x)
-        # `is_plain` is the host's answer to whether the batch is neither padded nor packed, and spares transformers a
-        # wait for the GPU. None means that there is no answer, so transformers looks itself.
-        if self._is_head and not self._has_router_loss and received.is_plain is not None:
-            received = Activations(received.hidden, is_plain=True)  # only the routers' loss would need a mask here
-        with contextlib.nullcontext() if received.is_plain is None else plain_batches.known_as(received.is_plain):
+        received = _first_activations(x) if self._is_first else Activations(*x if isinstance(x, tuple) else (x,))
+        with self._without_waits(received):
             if self._is_head:
                 return through_head(self.shell, received, has_router_loss=self._has_router_loss)
-            return self._through_base_model(received)
+            if not self._by_documents or self.own_block is None:
+                return self._through_base_model(received, received)
+            with by_documents(received, self._documents_of(received)) as given:
+                return self._through_base_model(received, given)
 
-    def _through_base_model(self, received: Activations) -> Any:
-        """Run the model below its head, where only this layer computes, and return the next layer's input.
+    def _without_waits(self, batch: Activations) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which transformers makes its own mask without asking the device, if it makes one."""
+        # A layer with all blocks gets the tokens, from which a model may derive a mask of its own.
+        if batch.hidden.is_cpu or self._has_all_blocks or (self._by_documents and batch.documents != MASKED):
+            return contextlib.nullcontext()
+        is_bare = batch.attention_mask is None and batch.position_ids is None
+        if is_bare or batch.documents == PLAIN or (self._is_head and not self._has_router_loss):  # it gets no mask
+            return plain_batches.known_as(True)
+        return plain_batches.known_as(False) if batch.documents == MASKED else contextlib.nullcontext()
+
+    def _through_base_model(self, received: Activations, given: Activations) -> Any:
+        """Run the model below its head on `given`, where only this layer computes; return the next layer's input.
 
         The mask, positions and routers' logits in `received` are passed on with the new hidden states.
         """
         earlier_mask = COUNTED_TOKENS.set(received.without_padding())
         try:
-            output = self._shell[0].base_model(**received.keywords(are_tokens=self._is_first), use_cache=False)
+            output = self._shell[0].base_model(**given.keywords(are_tokens=self._is_first), use_cache=False)
         finally:
             COUNTED_TOKENS.reset(earlier_mask)
         result = received._replace(hidden=output.last_hidden_state)
@@ -341,8 +371,10 @@ def _keep_vectors_in_float32(layer: nn.Module, name: str, patterns: Collection[s
                 vars(module).setdefault(FLOAT32, set()).add(key)
 
 
-def _as_mapping(x: Any) -> Mapping[str, Any]:
-    return x if isinstance(x, Mapping) else {"input_ids": x}
+def _first_activations(x: Any) -> Activations:
+    """Return the model's inputs, tokens or a dict with `input_ids`, as the activations before the first layer."""
+    passed_on = dict(x) if isinstance(x, Mapping) else {"input_ids": x}
+    return Activations(passed_on.pop("input_ids"), **passed_on)
 
 
 def set_training(model: nn.Module, mode: bool) -> None:

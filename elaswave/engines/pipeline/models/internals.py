@@ -7,6 +7,7 @@ MODELS_INTERNALS = Patch(
     reads=(
         "transformers.configuration_utils:PreTrainedConfig._attn_implementation",
         "transformers.modeling_utils:PreTrainedModel._keep_in_fp32_modules_strict",
+        "transformers.modeling_utils:PreTrainedModel.{_supports_flash_attn, _supports_sdpa}",
     ),
     reason="A pipeline chooses a model's attention, and keeps in float32 what transformers keeps so.",
     tested="transformers",

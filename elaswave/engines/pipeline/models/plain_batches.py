@@ -1,10 +1,9 @@
 """Tells transformers whether a batch is *plain*, that is neither padded nor packed, so that it needn't ask the device.
 
-A plain batch needs no mask, and so gets the fastest attention. The host decides that once, before the batch leaves it,
-and the answer travels with the activations.
+Only a model that keeps its own attention needs that. The host finds the answer once; see `documents`.
 """
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator
 from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
@@ -22,27 +21,16 @@ PLAIN_BATCHES = Patch(
         "padded or packed. While a layer runs, these functions give the answer that the host has found."
     ),
     tested="transformers",
-    switch="Only with a model of transformers in a pipeline, and not on CPUs. With other releases, layers wait.",
+    switch="Only for a pipeline's model that keeps its own attention, not on CPUs. With other releases, layers wait.",
 )
-
-
-def is_plain(inputs: Mapping[str, Any]) -> bool | None:
-    """Return whether inputs on the host are plain; None if transformers must decide, as for a mask of all pairs.
-
-    As in transformers, positions tell of packed documents only if there is no mask.
-    """
-    mask = inputs.get("attention_mask")
-    positions = inputs.get("position_ids")
-    if not _can_tell() or any(part is not None and part.dim() != 2 for part in (mask, positions)):
-        return None
-    if mask is not None:
-        return bool(mask.all())
-    return positions is None or not _document_numbers(positions).any()
 
 
 @contextmanager
 def known_as(is_plain: bool) -> Generator[None]:
     """Patch transformers in this context to take `is_plain` as given, instead of inspecting tensors on the GPU."""
+    if not _can_tell():
+        yield
+        return
     PLAIN_BATCHES.check()
     masking: Any = import_module("transformers.masking_utils")
     originals = masking.fast_all, masking.find_packed_sequence_indices
