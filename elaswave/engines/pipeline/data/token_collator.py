@@ -12,6 +12,7 @@ from torch.utils.data import default_collate
 from elaswave.engines.pipeline.data.torch_dataset import Collate
 from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL
 from elaswave.engines.pipeline.models.comparison import shifted
+from elaswave.engines.pipeline.models.documents import MASKED
 from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.errors import ConfigError
 
@@ -43,7 +44,13 @@ def _inputs_and_targets(model: LoadedLM, collate: Collate, samples: list[Any]) -
             labels = labels.masked_fill(inputs["attention_mask"] == 0, IGNORED_LABEL)
     if "position_ids" in inputs:
         labels = labels.masked_fill(_keep_documents_apart(model, inputs), IGNORED_LABEL)
-    return inputs, shifted(labels)
+    targets = shifted(labels)
+    is_token = inputs.get("attention_mask", inputs.get("token_mask"))
+    if is_token is not None and is_token.shape == targets.shape:
+        follows_tokens = (is_token == 0) & (is_token.cumsum(1) > 0)
+        if (targets[follows_tokens] != IGNORED_LABEL).any():  # only a mask gives that padding transformers' outputs
+            inputs["documents"] = MASKED
+    return inputs, targets
 
 
 def _keep_documents_apart(model: LoadedLM, inputs: dict[str, torch.Tensor]) -> torch.Tensor:
