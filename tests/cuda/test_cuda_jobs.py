@@ -3,6 +3,7 @@
 from functools import cache
 
 import pytest
+from support.cuda import varlen
 from support.cuda.course import ACTIVATION_BYTES, KILL_AT, STEPS
 from support.cuda.jobs import LATE_DRIVER, LIGHTNING, MARKS, TRANSFORMERS, TRL, in_window, run_job
 from support.cuda.machine import HERE
@@ -91,6 +92,13 @@ def test_the_stages_of_a_pipeline_move_between_gpus(model, folder):
     run.check_same_bits(healthy(folder, f"pipeline 1{option}"))
     assert run.gpus_used == [0, 1, 1]
     assert run.workers_at_end == 2
+
+
+def test_packed_documents_reach_flash_attention_with_their_bounds_on_any_stage(folder):
+    run = train(folder, "killed", "pipeline 2 llama varlen", kill_at=KILL_AT, spares=1)
+    run.check_same_bits(healthy(folder, "pipeline 1 llama varlen"))
+    assert varlen.TOLD in run.output
+    assert run.losses == pytest.approx(healthy(folder, "pipeline 1 llama").losses, rel=0.01)
 
 
 def test_a_standby_takes_its_position_in_two_stages_with_tensor_and_expert_parallelism(folder):

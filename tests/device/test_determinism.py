@@ -82,6 +82,18 @@ def test_what_the_fast_kernel_cannot_do_has_the_bits_of_torch(fault, kernels, ca
     assert torch.equal(weights, train(layer=lambda x: attend(x, dropout)))
 
 
+@pytest.mark.parametrize(("fault", "expected"), [("", "FA3"), ("noisy", "FA2"), ("dropout", "FA2")])
+def test_packed_documents_reach_the_fast_kernel_after_its_trial(fault, expected, kernels):
+    def attend_packed(x):
+        x, bounds = x.view(-1, 2, 2), torch.tensor([0, 1, 4], dtype=torch.int32).to(DEVICE)
+        arguments = bounds, bounds, 3, 3, 0.1 * (fault == "dropout"), True, False
+        return torch.ops.aten._flash_attention_forward(x, x, x, *arguments, window_size_left=1, window_size_right=0)[0]
+
+    kernels.fault = fault
+    train(layer=attend_packed)
+    assert kernels.calls[-12:] == [expected] * 12
+
+
 def test_an_implementation_that_the_script_activates_stays(kernels):
     train(after_step=lambda job, saved: registry.activate_flash_attention_impl("FA3"))
     assert registry.current_flash_attention_impl() == "FA3"

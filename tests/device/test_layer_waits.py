@@ -24,6 +24,8 @@ BATCHES = {
     "packed": {"input_ids": TOKENS, "position_ids": TOKENS % 8 % 5},
     "one document": {"input_ids": TOKENS, "position_ids": TOKENS % 8},
     "padded": {"input_ids": TOKENS, "attention_mask": (TOKENS != 3).long()},
+    "padded left": {"input_ids": TOKENS, "attention_mask": (TOKENS > 2).long()},
+    "padded right": {"input_ids": TOKENS, "attention_mask": (TOKENS < 13).long()},
     "full mask": {"input_ids": TOKENS, "attention_mask": torch.ones_like(TOKENS), "position_ids": TOKENS % 8 % 5},
 }
 
@@ -33,7 +35,8 @@ def model_of(kind, blocks):
         return GPT(Model(layers=blocks, width=16, heads=2, sequence_length=8))
     transformers = pytest.importorskip("transformers")
     sizes = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
-    options = {"attn_pdrop": 0.0} if kind == "gpt2" else {}
+    with_window = {"sliding_window": 3, "num_key_value_heads": 1}
+    options = {"gpt2": {"attn_pdrop": 0.0}, "mistral": with_window, "gemma2": with_window}.get(kind, {})
     return CausalLM(transformers.AutoConfig.for_model(kind, **sizes, **options, num_hidden_layers=blocks))
 
 
@@ -72,8 +75,17 @@ def test_the_waits_of_a_step_do_not_grow_with_the_layers(kind, batch):
     assert waits_in_last_step(4) == waits_in_last_step(1)
 
 
-@pytest.mark.parametrize(("kind", "batch"), [("gpt", "tokens"), ("gpt2", "tokens"), *product(["llama"], BATCHES)])
+@pytest.mark.parametrize(
+    ("kind", "batch"),
+    [
+        ("gpt", "tokens"),
+        ("gpt2", "tokens"),
+        *product(["llama"], BATCHES),
+        *product(["mistral", "gemma2"], ["tokens", "packed"]),
+    ],
+)
 def test_layers_behind_a_cut_do_not_wait_and_have_the_mask_of_the_cpu(kind, batch):
+    """Mistral has a window, and Gemma 2 keeps its own attention."""
     model = model_of(kind, 2)
 
     def loss_on(device):

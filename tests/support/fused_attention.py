@@ -69,12 +69,18 @@ class Kernels:
             output = (query + key + value) * factor(dropout_p)
             return output, output[..., 0].clone(), None, None, 0, 0, *(query.new_zeros(1) for _ in range(3))
 
-        def backward(gradient, *saved, scale=None):
+        def backward(gradient, *saved, **options):
             gradient = gradient * factor(saved[9])
             return gradient, gradient.clone(), gradient.clone()
 
+        def packed_forward(query, key, value, bounds, key_bounds, longest, longest_key, dropout_p, *_, **options):
+            output, logsumexp, *others = forward(query, key, value, dropout_p)
+            return output, logsumexp, *others[-3:]
+
         library = torch.library.Library("aten", "IMPL")
         with warnings.catch_warnings(action="ignore"):
+            library.impl("_flash_attention_forward", packed_forward, KEY, allow_override=True)
+            library.impl("_flash_attention_backward", backward, KEY, allow_override=True)
             library.impl(FORWARD, forward, KEY, allow_override=True)
             library.impl(f"{FORWARD}_backward", backward, KEY, allow_override=True)
         return library

@@ -1,8 +1,8 @@
-"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama|groups]`."""
+"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama [varlen]|groups]`."""
 
 import sys
 
-from support.cuda import course
+from support.cuda import course, varlen
 from support.scripts.pretrained_script import make_model, make_samples
 
 import elaswave as ew
@@ -11,12 +11,15 @@ from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
+if "varlen" in sys.argv:
+    varlen.install()
+precision = "bf16" if "varlen" in sys.argv else "fp32"
 degree = 2 if "groups" in sys.argv else 1
 name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"
 config = from_mapping(
     {
         "model": {"name": name, "layers": 2, "width": 16, "heads": 2, "sequence_length": 8, "dropout": 0.1},
-        "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2},
+        "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2, "precision": precision},
         "optimizer": {"warmup_steps": 1},
         "parallelism": {"stages": int(sys.argv[2]), "tensor": degree, "expert": degree},
         "elasticity": {"min_workers": 1},

@@ -19,6 +19,7 @@ from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
 
 BLOCKS, ONE_LAYER, REFUSED, UNTRIED = "blocks", "one layer", "refused", "untried"
+BY_DOCUMENTS, OWN, MIXES = "by documents", "its own", "its own, which mixes documents"
 TOKENS = torch.randint(3, 30, (2, 11), generator=torch.Generator().manual_seed(4))
 DEPTH = 6  # most models that alternate between kinds of blocks have had each by then
 EXPERTS = {"n_routed_experts": 8, "n_shared_experts": 1, "num_experts_per_tok": 2}
@@ -106,3 +107,38 @@ def _verdict(cut: Callable[[], CutLM], stock: Any) -> str:
         gradients = whole.stack[number].get_parameter(name).grad, stock.get_parameter(weight.name).grad
         torch.testing.assert_close(*gradients, rtol=1e-3, atol=1e-3, msg=weight.name)
     return BLOCKS if model.parts.blocks else ONE_LAYER
+
+
+def attention_of(kind: str) -> str:
+    """Which attention a model takes. Asserts the stock gradients for a packed batch, and for one padded on the left.
+
+    A job refuses packed batches for a model that mixes their documents, so that gets only the padded one.
+    """
+    stock = small_model(kind, num_hidden_layers=DEPTH) or small_model(kind)
+    if stock is None:
+        return UNTRIED
+    text = stock.config.get_text_config()
+    if getattr(text, "sliding_window", None):
+        text.sliding_window = 4
+    try:
+        model = LoadedLM(copy.deepcopy(stock), checks_loss=True)
+        layers = Layers(model, seed=0)
+    except ConfigError:
+        return REFUSED
+    is_apart = model.separates_documents
+    whole = WholeModel(layers).eval()
+    columns = torch.arange(TOKENS.size(1))
+    packed = {"position_ids": columns % torch.tensor([[7], [3]])}
+    for extra in [{"attention_mask": (columns >= torch.tensor([[3], [0]])).long()}, *[packed] * is_apart]:
+        stock.zero_grad()
+        whole.zero_grad()
+        inputs = {"input_ids": TOKENS, **extra}
+        output = whole(whole.stack[0].annotated(inputs))
+        targets = shifted(TOKENS.masked_fill(inputs.get("attention_mask", TOKENS) == 0, -100))
+        for logits in (output[0] if isinstance(output, tuple) else output, stock(**inputs, use_cache=False).logits):
+            next_token_loss(logits, targets).backward()
+        for weight in (weight for weight in layers.parameter_table.parameters if weight.is_trained):
+            number, name = weight.uses[0]
+            gradients = whole.stack[number].get_parameter(name).grad, stock.get_parameter(weight.name).grad
+            torch.testing.assert_close(*gradients, rtol=1e-3, atol=1e-3, msg=f"{kind} {[*extra]} {weight.name}")
+    return BY_DOCUMENTS if model.parts.by_documents else OWN if is_apart else MIXES

@@ -1,7 +1,7 @@
 """Runs torch's kernels of causal attention on packed documents, forward and backward, without autograd.
 
 Flash attention on GPUs takes all documents in one call, as in `varlen_attn`. The other kernels get the tokens in
-*spans*: documents of one length as a batch, a few short ones under a small mask, or a block of a document that exceeds
+*spans*: documents of one length as a batch, short ones under a small mask, or a block of a document that exceeds
 the window. Only the host's copy of the documents' bounds is read, so nothing waits for the device.
 
 Queries, keys, values and outputs are (tokens, heads, size), and `logsumexp` is (heads, tokens).
@@ -25,6 +25,7 @@ from elaswave.base.device_copies import copy_to_device
 from elaswave.state.rng_resharding import restoring
 
 SPAN_MIN = 64  # tokens; for fewer, a call costs more than its arithmetic
+SHORT_ROW = 128  # tokens that may share one mask, whatever their documents
 BLOCK_MAX = 512  # queries under one band, which computes as many keys in vain for each
 LAYOUTS_KEPT = 64  # more than a stage has micro-batches under way
 MASK_ALIGNMENT = 16  # elements of a row, for the memory-efficient kernel
@@ -39,12 +40,13 @@ class Span(NamedTuple):
     key_start: int
     start: int
     stop: int
-    documents: int = 0  # of one length, which need no mask; 0 for a span with a mask
+    rows: int = 1  # of equal length, as a batch; no query sees a key of another
+    has_mask: bool = True  # otherwise each row is a document, and needs none
 
     def batch(self, x: Tensor, *, of_keys: bool = False) -> Tensor:
         """Return this span's part of (tokens, heads, ...) as a view (batch, heads, tokens, ...)."""
         part = x[self.key_start if of_keys else self.start : self.stop]
-        return part.unflatten(0, (self.documents or 1, -1)).transpose(1, 2)
+        return part.unflatten(0, (self.rows, -1)).transpose(1, 2)
 
     def inputs(self, query: Tensor, key: Tensor, value: Tensor) -> Tensors:
         return self.batch(query), self.batch(key, of_keys=True), self.batch(value, of_keys=True)
@@ -59,6 +61,7 @@ class Layout:
         flags[::length] = True
         self._bounds = np.flatnonzero(np.append(flags, True))
         self._lengths = np.diff(self._bounds)
+        self._length = length
         self._device = device
         self.longest = int(self._lengths.max())
         self.window = window
@@ -80,6 +83,9 @@ class Layout:
     @cached_property
     def spans(self) -> list[Span]:
         """The calls that compute all tokens, each token in one."""
+        if self._length <= SHORT_ROW:
+            tokens = int(self._bounds[-1])
+            return [Span(0, 0, tokens, tokens // self._length)]
         window = self.window or self.longest
         block = min(max(window // 2, SPAN_MIN), BLOCK_MAX)
         spans: list[Span] = []
@@ -87,23 +93,23 @@ class Layout:
         for length, alike in groupby(self._lengths.tolist()):
             count = len([*alike])
             start, stop = stop, stop + count * length
-            if stop - start < SPAN_MIN and spans and not spans[-1].documents and stop - spans[-1].start <= 2 * SPAN_MIN:
+            if stop - start < SPAN_MIN and spans and spans[-1].has_mask and stop - spans[-1].start <= SHORT_ROW:
                 spans[-1] = spans[-1]._replace(stop=stop)
             elif stop - start >= SPAN_MIN and length <= window:
-                spans.append(Span(start, start, stop, count))
+                spans.append(Span(start, start, stop, count, has_mask=False))
             else:
                 spans += (Span(int(self._first_keys[x]), x, min(x + block, stop)) for x in range(start, stop, block))
         return spans
 
     def mask(self, span: Span, dtype: torch.dtype) -> Tensor | None:
-        """Return what is added to a span's scores, (queries, keys); None if it is only causal."""
-        if span.documents:
+        """Return what is added to a span's scores, (rows, 1, queries, keys); None if it is only causal."""
+        if not span.has_mask:
             return None
-        width = span.stop - span.key_start
-        keys = torch.arange(span.key_start, span.stop + -width % MASK_ALIGNMENT, device=self._device)
-        mask = keys.new_full((span.stop - span.start, len(keys)), -math.inf, dtype=dtype)
-        mask.triu_(span.start - span.key_start + 1)
-        return mask.masked_fill_(keys < self._first_keys_on_device[span.start : span.stop, None], -math.inf)[:, :width]
+        height, width = ((span.stop - start) // span.rows for start in (span.start, span.key_start))
+        columns = torch.arange(width + -width % MASK_ALIGNMENT, device=self._device)
+        firsts = self._first_keys_on_device[span.start : span.stop].view(span.rows, 1, height, 1)
+        mask = columns.new_full((span.rows, 1, height, len(columns)), -math.inf, dtype=dtype).triu_(width - height + 1)
+        return mask.masked_fill_(columns < (firsts - span.key_start) % width, -math.inf)[..., :width]
 
 
 layout_of = lru_cache(LAYOUTS_KEPT)(Layout)
@@ -257,9 +263,7 @@ class Formula(BySpans):
     def _forward(self, mask: Tensor | None, inputs: Tensors) -> Tensors:
         shape = inputs[0].shape
         query, key, value = self._matrices(inputs[1].size(1), *inputs)
-        scores = self._scores(mask, query, key, shape[2])
-        logsumexp = scores.logsumexp(-1, keepdim=True)
-        weights = scores.sub_(logsumexp).exp_()
+        weights, logsumexp = self._softmax(mask, query, key, shape[2])
         if self.dropout:
             weights *= self._dropout_like(weights)
         return (weights @ value).view(shape), logsumexp.view(shape[:3])
@@ -268,7 +272,8 @@ class Formula(BySpans):
         shape = gradient.shape
         given = gradient, *inputs, results[0], results[1][..., None]
         gradient, query, key, value, output, logsumexp = self._matrices(inputs[1].size(1), *given)
-        kept = weights = self._scores(mask, query, key, shape[2]).sub_(logsumexp).exp_()
+        weights, without_sinks = self._softmax(mask, query, key, shape[2])
+        kept = weights.mul_((without_sinks - logsumexp).exp())
         of_weights = gradient @ value.mT
         if self.dropout:
             factors = self._dropout_like(weights)
@@ -280,14 +285,16 @@ class Formula(BySpans):
     def _matrices(self, key_heads: int, *tensors: Tensor) -> Tensors:
         return [x.reshape(len(x), key_heads, -1, x.size(-1)).to(wide(x.dtype)) for x in tensors]
 
-    def _scores(self, mask: Tensor | None, query: Tensor, key: Tensor, length: int) -> Tensor:
-        mask = key.new_full((length, length), -math.inf).triu_(1) if mask is None else mask
+    def _softmax(self, mask: Tensor | None, query: Tensor, key: Tensor, length: int) -> Tensors:
+        """Return the weights of the keys, and `logsumexp`; torch's own is slow for the infinities of a mask."""
+        mask = key.new_full((1, 1, length, length), -math.inf).triu_(1) if mask is None else mask
         scores = (query * self.scale) @ key.mT
-        scores.unflatten(2, (-1, length)).add_(mask)
-        return scores
+        scores.unflatten(2, (-1, length)).add_(mask[:, :, None])
+        weights = scores.softmax(-1)
+        return weights, scores.amax(-1, keepdim=True) - weights.amax(-1, keepdim=True).log()
 
     def _dropout_like(self, weights: Tensor) -> Tensor:
         """Draw the factors by which dropout multiplies some weights."""
         self._generator = self._generator or torch.Generator(weights.device).manual_seed(self.seed)
         keep = 1 - self.dropout
-        return torch.empty_like(weights).bernoulli_(keep, generator=self._generator).div_(keep or 1)
+        return torch.empty_like(weights).uniform_(generator=self._generator).lt_(keep).div_(keep or 1)

@@ -131,7 +131,7 @@ def _takes_documents(model: Any) -> bool:
     finally:
         for module, config in configs.items():
             module.config = config
-    return _is_like(results[0], expected[0]) and _is_like(results[1][mask == 1], expected[1][mask == 1])
+    return all(map(_is_like, results, expected, strict=True))
 
 
 def _is_like(logits: torch.Tensor, expected: torch.Tensor) -> bool:

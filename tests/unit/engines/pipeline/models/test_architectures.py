@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 import torch
 from support.lazy import Lazy, needs
-from support.models.architectures import BLOCKS, all_kinds, verdicts_of
+from support.models.architectures import BLOCKS, BY_DOCUMENTS, MIXES, OWN, all_kinds, attention_of, verdicts_of
 
 from elaswave.engines.pipeline.models.comparison import narrow_copy
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
 PARTS = 6  # of half a minute each
+KEEP_THEIR_ATTENTION = {"doge", "falcon", "gemma2", "gpt_neo", "gpt_neox_japanese", "mimo_v2_flash", "vaultgemma"}
 PAGE = Path(__file__).parents[5] / "docs" / "compatibility.md"
 
 
@@ -41,6 +42,15 @@ def test_all_models(part, tmp_path):
     expected = dict(list(listed_verdicts().items())[part::PARTS])
     assert f"all {len(all_kinds())} model types" in section()
     assert {kind: verdicts_of(kind, tmp_path) for kind in expected} == expected
+
+
+@pytest.mark.slow
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_all_models_have_the_stock_gradients_for_packed_and_padded_batches(part):
+    verdicts = {kind: attention_of(kind) for kind in all_kinds()[part::PARTS]}
+    assert {kind for kind, verdict in verdicts.items() if verdict == OWN} == KEEP_THEIR_ATTENTION & verdicts.keys()
+    assert {BY_DOCUMENTS, MIXES} <= {*verdicts.values()}
 
 
 def test_the_copy_of_a_model_of_70_billion_parameters_is_small_but_has_its_blocks_and_heads():

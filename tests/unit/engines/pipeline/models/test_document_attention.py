@@ -41,8 +41,9 @@ def with_gradients(output, inputs):
 
 @pytest.mark.parametrize("backend", [SDPBackend.FLASH_ATTENTION, SDPBackend.MATH])
 @pytest.mark.parametrize(("window", "has_sinks", "value_size"), [(None, False, 8), (5, True, 8), (70, False, 3)])
-def test_outputs_and_gradients_are_those_under_a_mask(backend, window, has_sinks, value_size):
-    starts = starts_of(LENGTHS)
+@pytest.mark.parametrize("lengths", [LENGTHS, [[3, 9], [12], [1, 2, 9]]], ids=["long", "short"])
+def test_outputs_and_gradients_are_those_under_a_mask(backend, window, has_sinks, value_size, lengths):
+    starts = starts_of(lengths)
     inputs = inputs_for(starts, value_size)
     sinks = torch.randn(4, dtype=torch.float64, requires_grad=True) if has_sinks else None
     leaves = [*inputs, *[sinks] * has_sinks]
@@ -54,7 +55,7 @@ def test_outputs_and_gradients_are_those_under_a_mask(backend, window, has_sinks
 @pytest.mark.parametrize(("lengths", "window", "pairs"), [([32] * 128, None, 32), ([4096], 128, 128 + 64)])
 def test_a_query_meets_only_the_keys_of_its_document_or_its_band(lengths, window, pairs):
     spans = Layout(starts_of([lengths]).numpy().tobytes(), 4096, window, torch.device("cpu")).spans
-    assert sum((x.stop - x.start) * (x.stop - x.key_start) // (x.documents or 1) for x in spans) <= 4096 * pairs
+    assert sum((x.stop - x.start) * (x.stop - x.key_start) // x.rows for x in spans) <= 4096 * pairs
 
 
 def test_dropout_follows_the_seed_and_has_the_same_masks_in_the_backward_pass():
