@@ -107,6 +107,9 @@ TORCHRUN_INTERNALS = Patch(
 PIPELINE_INTERNALS = Patch(
     name="pipeline-internals",
     reads=(
+        "torch:ops.aten.{_flash_attention_forward, _flash_attention_backward, _scaled_dot_product_efficient_attention, "
+        "_scaled_dot_product_efficient_attention_backward, _scaled_dot_product_flash_attention_for_cpu, "
+        "_scaled_dot_product_flash_attention_for_cpu_backward}",
         "torch.nn:Module._is_full_backward_hook",
         "torch:{Tensor._make_wrapper_subclass, _foreach_mul_, _foreach_zero_, ops.aten.mul_.Tensor._schema}",
         "torch.nn.modules.batchnorm:_BatchNorm",
