@@ -30,6 +30,7 @@ from elaswave.communicator.group import Group
 from elaswave.config import Config
 from elaswave.engines.pipeline.layers.spec import LossSum
 from elaswave.engines.pipeline.losses.auxiliary import WithAuxiliary
+from elaswave.engines.pipeline.losses.next_token import pending_in
 from elaswave.errors import ConfigError, NumericsError
 
 IGNORED = -100  # integer targets of this value do not count, unless a loss of torch names another
@@ -343,12 +344,17 @@ class Loss:
             self.count = self.count._replace(auxiliary_sums=begin_to_fetch(torch.stack(sums).detach().double()))
         self._output = output  # kept to explain a loss that isn't finite
         self._divisor = self.targets_per_step
+        factor = 1.0
         if self.has_single_samples and self.count.weight > 0:
             self._divisor = (1 if self.is_sum else self.count.weight) * self.samples_per_step
         elif step_weight:
             step_weight /= self.factor
             self.count = self.count._replace(weight=self.count.weight * self.targets_per_step / step_weight)
-            total = total * (self.targets_per_step / step_weight)
+            factor = self.targets_per_step / step_weight
+            total = total * factor
+        if pending := pending_in(output):
+            pending.expect_factor(factor / self._divisor)
+            self._output = pending.normalizers  # they are finite if the logits are
         if self.is_sum:  # all micro-batches together count as one target
             self.count = self.count._replace(weight=nominal_targets)
         return total / self._divisor

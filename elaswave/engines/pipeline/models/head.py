@@ -1,13 +1,12 @@
 """The last layer of a cut model of transformers, and its loss."""
 
-from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 
 from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
-from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, HeadOutput, logits_in, next_token_loss
+from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, HeadOutput, ZLoss, next_token_loss
 from elaswave.engines.pipeline.models.activations import Activations
 
 ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
@@ -19,18 +18,12 @@ def _router_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
     return output[1].mean() * int((targets != IGNORED_LABEL).sum())
 
 
-def _z_loss(coefficient: float, output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
-    """Return the z-loss of a micro-batch times its targets; as in transformers, it is a mean over all positions."""
-    mean = logits_in(output).logsumexp(-1).float().square().mean()
-    return mean * (coefficient * int((targets != IGNORED_LABEL).sum()))
-
-
 def loss_of(model: Any) -> LossPart:
     """Return the loss that transformers computes for a model's micro-batch, times the number of targets that count."""
     config = model.config.get_text_config()
     auxiliary: dict[str, LossPart] = {"router_loss": _router_loss} if getattr(config, ROUTER_LOSS, False) else {}
     if coefficient := getattr(model, Z_LOSS, None):
-        auxiliary["z_loss"] = partial(_z_loss, coefficient)
+        auxiliary["z_loss"] = ZLoss(coefficient)
     return WithAuxiliary(next_token_loss, auxiliary) if auxiliary else next_token_loss
 
 
@@ -53,4 +46,4 @@ def through_head(shell: Any, received: Activations, *, has_router_loss: bool) ->
 
 def zero_loss(logits: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
     """Stand in for the model's loss function, so that the loss it returns is the routers' loss alone."""
-    return logits.new_zeros((), dtype=torch.float32)
+    return torch.zeros((), dtype=torch.float32, device=logits.device)
