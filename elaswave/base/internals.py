@@ -119,6 +119,8 @@ PIPELINE_INTERNALS = Patch(
         "torch:{Tensor._is_view, _C._autograd._get_creation_meta, _C._FunctionBase._sequence_nr}",
         "torch._C:{_autograd, _swap_tensor_impl}",
         "torch.autograd:_get_sequence_nr",
+        "torch.nn.modules.module:{_global_backward_hooks, _global_backward_pre_hooks}",
+        "torch:ops.aten._to_copy",
     ),
     reason=(
         "A pipeline copies layers with their hooks, and checks and runs their graphs one by one. `plan` sizes them. "

@@ -16,6 +16,7 @@ from elaswave.engines.pipeline.layers import boundary
 from elaswave.engines.pipeline.layers.dropout import set_streams
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.layers.transforms import LayerOptions, prepare_layer
+from elaswave.engines.pipeline.losses.deferred_head import deferred_head
 from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.engines.pipeline.models.loaded import LoadedLM
@@ -41,7 +42,9 @@ def weights_of(layers: Layers) -> Named:
 
 
 def prepared(layers: Layers, number: int, dtype: torch.dtype) -> nn.Module:
-    options = LayerOptions(model=layers.model.architecture, dtype=dtype, sharder=layers.sharder(number))
+    head = deferred_head(layers, getattr(layers, "group", None) or ModelParallelGroup())
+    model, name = layers.model.architecture, layers.names[number]
+    options = LayerOptions(model=model, name=name, dtype=dtype, sharder=layers.sharder(number), head=head)
     return prepare_layer(layers.build_for_computation(number, dtype), options)
 
 
@@ -49,7 +52,7 @@ class Group:
     """The layers of all ranks, with their initial weights; one whole copy without groups.
 
     Attributes:
-        boundaries: the first tensor that each layer of rank 0 has returned last.
+        boundaries: the first tensor that each layer of rank 0 but the last has returned last.
     """
 
     def __init__(self, model: Any, degrees: Degrees, *, loss: Any = None, dtype: torch.dtype = torch.float32) -> None:
@@ -88,6 +91,8 @@ class Group:
                     if recomputes
                     else call[0](*call[1:])
                 )
+                if number == layers.num_layers - 1:
+                    break
                 crossed = boundary.cross(x, str(number), may_be_cut=True)
                 x = crossed.value()
                 if rank == 0:

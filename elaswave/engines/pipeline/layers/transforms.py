@@ -37,6 +37,15 @@ class Compiler(Protocol):
     def wrapper_for(self, name: str, block: nn.Module, /) -> Callable[..., Any]: ...
 
 
+class Head(Protocol):
+    """Leaves the logits of the last layer, which has the name `layer`, to the loss; see `losses.deferred_head`."""
+
+    @property
+    def layer(self) -> str: ...
+
+    def wrappers(self, layer: nn.Module, options: LayerOptions) -> Wrappers: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LayerOptions:
     """What transforms know about one layer of a `model`. A transform whose option is None does nothing.
@@ -51,6 +60,7 @@ class LayerOptions:
     dtype: torch.dtype = torch.float32
     sharder: Sharder | None = None
     compiler: Compiler | None = None
+    head: Head | None = None
     streams: MaskSource | None = None
     note_rows: NoteRows | None = None
 
@@ -65,10 +75,15 @@ def defer_row_biases(layer: nn.Module, options: LayerOptions) -> Wrappers:
 
 def split_backward(layer: nn.Module, options: LayerOptions) -> Wrappers:
     """Let plain linear modules postpone their weights' gradients, unless the layer is compiled."""
-    if options.compiler is not None and _block_of(layer) is not None:
+    if options.compiler is not None and _block_of(layer, options) is not None:
         return ()
     linears = (module for module in layer.modules() if type(module) is nn.Linear and "forward" not in vars(module))
     return [(linear, partial(splittable_forward, linear)) for linear in linears]
+
+
+def defer_logits(layer: nn.Module, options: LayerOptions) -> Wrappers:
+    """Let a language model's head leave its logits to the loss, which never holds all of them."""
+    return options.head.wrappers(layer, options) if options.head and options.head.layer == options.name else ()
 
 
 def shard(layer: nn.Module, options: LayerOptions) -> Wrappers:
@@ -82,7 +97,7 @@ def cast_to_precision(layer: nn.Module, options: LayerOptions) -> None:
 
 def compile_block(layer: nn.Module, options: LayerOptions) -> Wrappers:
     """Let a layer's block compile at its first call."""
-    if options.compiler is not None and (block := _block_of(layer)) is not None:
+    if options.compiler is not None and (block := _block_of(layer, options)) is not None:
         yield block, options.compiler.wrapper_for(options.name, block)
 
 
@@ -101,6 +116,7 @@ def protect_embeddings(layer: nn.Module, options: LayerOptions) -> Wrappers:
 TRANSFORMS: list[Transform] = [
     defer_row_biases,
     split_backward,
+    defer_logits,
     # A conversion of linear modules, as to another precision, goes here: around their products, inside collectives.
     shard,
     cast_to_precision,
@@ -118,6 +134,8 @@ def prepare_layer(layer: nn.Module, options: LayerOptions, transforms: Sequence[
     return layer
 
 
-def _block_of(layer: nn.Module) -> nn.Module | None:
-    """Return the part of a layer that is compiled: all of it, or in a shell only a block."""
+def _block_of(layer: nn.Module, options: LayerOptions) -> nn.Module | None:
+    """Return the part of a layer that is compiled: all of it, or in a shell only a block; of a head, only its loss."""
+    if options.head and options.head.layer == options.name:
+        return None
     return layer.own_block if isinstance(layer, ShellLayer) else layer

@@ -19,10 +19,9 @@ from elaswave.core.profile import UNCUT, Profile
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.parallel.expert_shards import NEEDED_EXPERTS
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
-from elaswave.engines.pipeline.parallel.plan import BY_EXPERT, GATHERED, SEQUENCE, ParallelPlan
+from elaswave.engines.pipeline.parallel.plan import BY_EXPERT, SEQUENCE, ParallelPlan
 from elaswave.engines.pipeline.parallel.sharding import Borders, LayerSharder
 from elaswave.engines.pipeline.parallel.trial import compare_shards
-from elaswave.engines.pipeline.parallel.vocabulary import loss_by_parts
 from elaswave.errors import ConfigError
 from elaswave.state.weight_shards import WeightShard
 from elaswave.state.zero.parameter_table import Parameter
@@ -44,14 +43,6 @@ class ShardedLayers(Layers):
         self.norm_limits = self._by_shard(whole.norm_limits)
         self.bias_rates = self._by_shard(whole.bias_rates)
         self.float32_parameters = tuple(self._by_shard(dict.fromkeys(whole.float32_parameters)))
-        self._gives_own_logits = False  # whether the loss takes one rank's part of the vocabulary
-        for name, index in whole.parameter_table.of_layer(self.num_layers - 1):
-            shape = whole.parameter_table.parameters[index].shape
-            path = f"{self.names[-1]}.{name}"
-            is_head = path.startswith(f"{model.head_name}.") and self._plan.style_around(path) == GATHERED
-            if is_head and (by_parts := loss_by_parts(whole.loss_sum, self.group, shape[0])):
-                self.loss_sum = by_parts
-                self._gives_own_logits = True
 
     def _by_shard(self, by_whole: Mapping[int, Any]) -> dict[int, Any]:
         """Re-key a dict from indices of whole parameters to the indices of all their shards."""
@@ -105,7 +96,7 @@ class ShardedLayers(Layers):
         if not self._plan.may_be_unused:
             self._check_patterns()
         layers = trial.layers or map(build or self.whole.build, range(self.num_layers))
-        borders = [*[Borders()] * (self.num_layers - 1), Borders(gives_own_logits=self._gives_own_logits)]
+        borders = [Borders()] * self.num_layers
         compare_shards(zip(self.names, layers, borders, strict=True), self._plan, trial.degrees, trial.inputs)
 
     def check_parts_again(self, inputs: Any) -> None:
@@ -171,11 +162,7 @@ class ShardedLayers(Layers):
         """Return layer `number`'s sharder. Activations cross a border as sequence shards if either side uses them."""
         is_last = number == self.num_layers - 1
         before, own, after = map(self._is_sequence_parallel, (number - 1, number, number + 1))
-        borders = Borders(
-            takes_shard=number > 0 and (before or own),
-            gives_shard=not is_last and (own or after),
-            gives_own_logits=is_last and self._gives_own_logits,
-        )
+        borders = Borders(takes_shard=number > 0 and (before or own), gives_shard=not is_last and (own or after))
         return LayerSharder(self.names[number], self._plan, self.group, borders)
 
     @contextmanager

@@ -18,6 +18,7 @@ from elaswave.engines.pipeline.layers.dropout import KeyedDropout
 from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
 from elaswave.engines.pipeline.layers.spec import ShellLayer, keep_attributes
 from elaswave.engines.pipeline.layers.transforms import Wrappers
+from elaswave.engines.pipeline.losses.next_token import Deferred
 from elaswave.engines.pipeline.parallel import vocabulary
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup, Move
 from elaswave.engines.pipeline.parallel.plan import (
@@ -45,7 +46,6 @@ class Borders(NamedTuple):
 
     takes_shard: bool = False
     gives_shard: bool = False
-    gives_own_logits: bool = False  # where gradients are computed; the loss then needs no others
 
 
 def _hidden_states(value: Any) -> torch.Tensor:
@@ -150,8 +150,7 @@ class LayerSharder:
         if style in (*ROWS, SPLIT_INPUT):
             yield module, partial(self._row_parallel, self._linear_in(module, style), style == SPLIT_INPUT)
         elif style == GATHERED:
-            # A head that keeps its own logits gathers only in evaluations, and then after the whole layer.
-            yield layer if self._borders.gives_own_logits else module, partial(self._gather_columns, len(module.weight))
+            yield module, partial(self._gather_columns, len(module.weight))
         elif style == EMBEDDING:
             held = group.own_range(len(module.weight))
             module.padding_idx = held.index(module.padding_idx) if module.padding_idx in held else None  # a local row
@@ -217,7 +216,7 @@ class LayerSharder:
 
     def _convert_at_borders(self, forward: Forward, x: Any) -> Any:
         """Call the layer, gathering or scattering the sequence before and after it as its `Borders` require."""
-        takes_shard, gives_shard, _ = self._borders
+        takes_shard, gives_shard = self._borders
         x, self._shape = x if takes_shard else (x, None)  # a shard comes paired with the shape of all tokens
         try:
             if takes_shard != self._is_sequence_parallel:
@@ -262,10 +261,11 @@ class LayerSharder:
         return total if linear.bias is None else total + linear.bias
 
     def _gather_columns(self, length: int, forward: Forward, x: Any) -> Any:
-        """All-gather a column-parallel output, unless the training's loss works on this rank's part of the logits."""
-        if self._borders.gives_own_logits and torch.is_grad_enabled():
-            return forward(x)
-        return _map_hidden(partial(self._group.all_gather, dim=-1, length=length), forward(x))
+        """All-gather a column-parallel output, unless it stands for logits that the loss takes in slices."""
+        output = forward(x)
+        if isinstance(_hidden_states(output), Deferred):
+            return output
+        return _map_hidden(partial(self._group.all_gather, dim=-1, length=length), output)
 
     def _through_experts(self, num_experts: int, forward: Forward, *arguments: Any, **named: Any) -> torch.Tensor:
         """Run the experts. Where tensor-parallel ranks have the same tokens, each dispatches only its part."""

@@ -74,9 +74,9 @@ def of_script():
     return [part for kind in kinds for part in (nn.Linear(WIDTH, WIDTH), kind())]
 
 
-@pytest.mark.parametrize(("make", "kinds"), [(gpt, 3), (llama, 1), (of_script, 11)])
+@pytest.mark.parametrize(("make", "kinds"), [(gpt, 4), (llama, 3), (of_script, 11)])
 def test_each_kind_is_compiled_once_and_computes_what_it_does_uncompiled(make, kinds, graphs):
-    """The script's first linear layer is a kind of its own, as its input takes no gradient."""
+    """The script's first linear layer is a kind of its own, as its input takes no gradient; a loss is two."""
     model = make()
     build = of_vectors if make is of_script else stage_of
     compiled, plain = build(model), build(model, compiles=False)
@@ -97,7 +97,7 @@ def test_cuts_and_moved_layers_change_no_bit_and_compile_nothing(checkpointing, 
     hold(second, range(4, 12))
     assert compute([first, second], [(0, 0, 4), (1, 4, 12)], 0) == loss
     assert same_sums(sums_of([first, second]), sums_of([alone]))
-    assert len(graphs) == 3
+    assert len(graphs) == 4
 
 
 def test_a_block_with_a_hook_does_not_get_the_code_of_one_without():

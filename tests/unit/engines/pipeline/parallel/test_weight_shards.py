@@ -83,7 +83,7 @@ def test_gpt_has_the_weights_masks_and_gradients_of_one_worker(tensor, tied):
     torch.testing.assert_close(weight_shards.joined(group.weights), whole.weights, rtol=0, atol=0)
     assert_alike(group.run(batches), whole.run(batches))
     piece = (1, -(-21 // tensor), 24)
-    assert [x.shape for x in group.boundaries.values()] == [piece, piece, piece, (3, 7, -(-257 // tensor))]
+    assert [x.shape for x in group.boundaries.values()] == [piece, piece, piece]
 
 
 def test_the_encoder_passes_its_mask_beside_the_pieces():
@@ -100,15 +100,12 @@ def test_recomputation_keeps_the_bits_and_bfloat16_stays_near():
     assert_alike(Group(model, TWO, dtype=torch.bfloat16).run(batches), group.run(batches), 0.05)
 
 
-def test_a_loss_of_the_script_and_an_evaluation_get_all_logits():
+def test_a_loss_of_the_script_gets_all_logits():
     def loss(logits, targets):
         return functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), label_smoothing=0.1, reduction="sum")
 
     batches = token_batches(1, 257)
     assert_alike(Group(gpt(), TWO, loss=loss).run(batches), Group(gpt(), NO_GROUPS, loss=loss).run(batches))
-    group = Group(gpt(), TWO)
-    logits = group.together(torch.no_grad()(lambda position: nn.Sequential(*group.stacks[position])(batches[0][0])))
-    torch.testing.assert_close(logits[1], nn.Sequential(*Group(gpt(), NO_GROUPS).stacks[0])(batches[0][0]))
 
 
 @pytest.mark.parametrize(("token", "target"), [(257, 1), (-1, 1), (1, 257), (1, -1)])
