@@ -13,6 +13,7 @@ from functools import cache, partial
 from elaswave.base import limits
 from elaswave.base.degrees import Degrees
 from elaswave.config import Config
+from elaswave.engines.pipeline.losses.chunk_size import chunk_tokens
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, LayerMemory
 from elaswave.errors import ConfigError, NotElastic
@@ -33,6 +34,7 @@ ADAMW_STATE_BYTES = 12  # the master weight and two moments
 BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in units of its width
 GATHERED_INPUTS = 2  # that each rank of a group saves whole: those of a block's attention and feed-forward network
 LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass of a cross entropy has at once
+CHUNK_COPIES = 2  # float32 tensors of the size of a chunk's logits that the loss has at once
 TRAINED_BYTES_MIN = 8  # of a weight and its gradient's sum, at each worker that holds it
 THREAD_FLOPS = 1e11  # about what a fast core reaches
 
@@ -84,7 +86,7 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
         return replace(
             whole,
             profile=ShardedLayers(without_weights(), ModelParallelGroup(degrees)).profile(),
-            layers=_with_loss(config, parts),
+            layers=_with_loss(config, parts, degrees.tensor),
         )
 
     return footprint_for
@@ -172,10 +174,19 @@ def _optimizer_sizes(config: Config) -> tuple[int, int]:
     return schema.element_bytes, max(2, len(schema.kinds))
 
 
-def _with_loss(config: Config, layers: list[LayerMemory]) -> tuple[LayerMemory, ...]:
-    """Return the layers' memory needs, with the logits and their gradients added to the last layer."""
+def _with_loss(config: Config, layers: list[LayerMemory], tensor: int = 1) -> tuple[LayerMemory, ...]:
+    """Return the layers' memory needs, which are those of one of `tensor` ranks, with the loss's in the last one."""
     *others, head = layers
-    logits = head.output * FLOAT_BYTES // config.training.precision.itemsize
+    itemsize = config.training.precision.itemsize
+    logits = head.output * FLOAT_BYTES // itemsize
+    tokens = config.training.micro_batch_size * config.model.sequence_length
+    width, vocabulary = (layer.output * tensor // (tokens * itemsize) for layer in (layers[0], head))
+    is_by_token = config.model.name in ("gpt", "transformers") and not config.model.adapter_rank
+    if is_by_token and vocabulary and (size := chunk_tokens(tokens, width, vocabulary)) < tokens:
+        hidden = tokens * width  # the loss keeps the gradients of these and of the head, which it sums in float32
+        gradients = hidden + (width * vocabulary // tensor if head.gradients or head.scratch else 0)
+        scratch = CHUNK_COPIES * logits * size // tokens + gradients * FLOAT_BYTES * (itemsize < FLOAT_BYTES)
+        return *others, head._replace(saved=head.saved + gradients * itemsize, output=0, gradients=0, scratch=scratch)
     return *others, head._replace(saved=head.saved + logits, scratch=max(head.scratch, LOSS_GRADIENTS * logits))
 
 
