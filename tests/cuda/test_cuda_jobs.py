@@ -83,10 +83,10 @@ def test_lightning_logs_a_step_once_whose_snapshot_has_not_arrived(mishap, folde
     assert (run.folder / "logs/metrics.csv").read_text() == (expected.folder / "logs/metrics.csv").read_text()
 
 
-@pytest.mark.parametrize("model", ["gpt", "llama"])
+@pytest.mark.parametrize("model", ["gpt", "llama", "chunks"])
 def test_the_stages_of_a_pipeline_move_between_gpus(model, folder):
     """The Llama has packed documents, a tied embedding, and dropout by the GPU's generator."""
-    option = " llama" * (model == "llama")
+    option = f" {model}" * (model != "gpt")
     run = train(folder, "killed", f"pipeline 2{option}", kill_at=KILL_AT, spares=1)
     run.check_same_bits(healthy(folder, f"pipeline 1{option}"))
     assert run.gpus_used == [0, 1, 1]

@@ -23,6 +23,11 @@ SETTINGS = """
 model.layers=2 model.width=32 model.heads=2 model.sequence_length=16 model.dropout=0.1
 training.steps=4 training.train_batch_size=8 training.micro_batch_size=2 optimizer.warmup_steps=1 run.progress=false
 """
+IN_CHUNKS = [
+    "--model.vocabulary=20000",
+    "--model.sequence_length=32",
+    "--training.micro_batch_size=8",
+]  # two, in the loss
 
 
 @pytest.fixture(autouse=True)
@@ -62,6 +67,7 @@ def train(*overrides: str) -> tuple[int, list[pretend.Counts], list[str]]:
         ["--optimizer.name=torch.optim:RAdam"],
         ["--training.numerics=compact"],
         ["--model.tied=true"],
+        [*IN_CHUNKS, "--training.steps=2"],
     ],
 )
 def test_every_mode_has_the_bits_of_the_cpu(overrides: list[str]):
@@ -70,7 +76,11 @@ def test_every_mode_has_the_bits_of_the_cpu(overrides: list[str]):
 
 @pytest.mark.parametrize(
     "overrides",
-    [[], ["--training.precision=bf16", "--training.numerics=compact", "--training.activation_checkpointing=true"]],
+    [
+        [],
+        ["--training.precision=bf16", "--training.numerics=compact", "--training.activation_checkpointing=true"],
+        ["--model.width=32", "--model.layers=1", *IN_CHUNKS],
+    ],
 )
 def test_the_device_has_the_peak_that_plan_estimates(overrides: list[str], monkeypatch):
     # The update works in blocks, which are a small part of a large model.

@@ -1,4 +1,4 @@
-"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama|groups]`."""
+"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama|groups|chunks]`."""
 
 import sys
 
@@ -13,10 +13,12 @@ from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
 degree = 2 if "groups" in sys.argv else 1
 name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"
+sizes = {"vocabulary": 20_000, "sequence_length": 128} if "chunks" in sys.argv else {"sequence_length": 8}
+precision = {"precision": "bf16"} if "chunks" in sys.argv else {}  # the loss then multiplies into float32
 config = from_mapping(
     {
-        "model": {"name": name, "layers": 2, "width": 16, "heads": 2, "sequence_length": 8, "dropout": 0.1},
-        "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2},
+        "model": {"name": name, "layers": 2, "width": 16, "heads": 2, "dropout": 0.1, **sizes},
+        "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2, **precision},
         "optimizer": {"warmup_steps": 1},
         "parallelism": {"stages": int(sys.argv[2]), "tensor": degree, "expert": degree},
         "elasticity": {"min_workers": 1},
