@@ -1,12 +1,12 @@
 """Lets a language model's head leave its logits to the loss, which computes them for a chunk of tokens at a time.
 
-The head's linear module returns a stand-in, which records what the model then does to each logit; see `formulas`. The
+The head's linear module returns a stand-in, which records what the model then does to each logit; see `stand_in`. The
 layer's output has `PendingLogits` in its place. Logits stay whole for any code that needs more than that.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import nn
@@ -18,18 +18,8 @@ from elaswave.engines.pipeline.layers.transforms import LayerOptions, Wrappers
 from elaswave.engines.pipeline.losses.auxiliary import WithAuxiliary
 from elaswave.engines.pipeline.losses.chunk_size import chunk_tokens
 from elaswave.engines.pipeline.losses.next_token import ZLoss, next_token_loss
-lazy from elaswave.engines.pipeline.losses.formulas import NeedsValues, StandIn, with_pending_logits
-lazy from elaswave.engines.pipeline.losses.pending_logits import PendingLogits
-
-
-class Ranks(Protocol):
-    """The ranks that may each have a slice of the vocabulary; see `parallel.group`."""
-
-    tensor: int
-
-    def own_range(self, length: int) -> range: ...
-
-    def all_gather(self, part: torch.Tensor, dim: int, length: int) -> torch.Tensor: ...
+lazy from elaswave.engines.pipeline.losses.pending_logits import PendingLogits, Ranks
+lazy from elaswave.engines.pipeline.losses.stand_in import NeedsValues, StandIn, with_pending_logits
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +27,7 @@ class DeferredHead:
     """Defers the logits of the last layer, which is named `layer`."""
 
     layer: str
-    group: Ranks
+    group: "Ranks"  # noqa: UP037 (a field would resolve the lazy import)
     z_loss: ZLoss | None
 
     def wrappers(self, layer: nn.Module, options: LayerOptions) -> Wrappers:

@@ -1,12 +1,10 @@
 """The losses of a language model, and the form of its output."""
 
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch.nn import functional
-
-lazy from elaswave.engines.pipeline.losses.pending_logits import PendingLogits
 
 IGNORED_LABEL = -100
 HeadOutput = torch.Tensor | tuple[torch.Tensor, torch.Tensor]  # logits, with the routers' loss if there is any
@@ -14,6 +12,17 @@ HeadOutput = torch.Tensor | tuple[torch.Tensor, torch.Tensor]  # logits, with th
 
 class Deferred:
     """The base of what a model passes on in place of logits that aren't computed yet; see `deferred_head`."""
+
+
+class Pending(Protocol):
+    """Logits that the loss computes; see `pending_logits`."""
+
+    normalizers: torch.Tensor
+    likeliest: torch.Tensor
+
+    def cross_entropy(self, targets: torch.Tensor) -> torch.Tensor: ...
+
+    def expect_factor(self, factor: float) -> None: ...
 
 
 def next_token_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
@@ -43,6 +52,6 @@ def logits_in(output: Any) -> Any:
     return output[0] if isinstance(output, tuple) and output else output
 
 
-def pending_in(output: Any) -> PendingLogits | None:
+def pending_in(output: Any) -> Pending | None:
     """Return the logits in a model's output if the loss is to compute them."""
-    return cast("PendingLogits", logits) if isinstance(logits := logits_in(output), Deferred) else None
+    return cast("Pending", logits) if isinstance(logits := logits_in(output), Deferred) else None

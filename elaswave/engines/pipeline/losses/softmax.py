@@ -12,7 +12,20 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from elaswave.engines.pipeline.losses.formulas import Formula
+
+class Formula(NamedTuple):
+    """An elementwise operation on numbers and further formulas. Without one, it stands for the head's own output."""
+
+    operation: Any = None
+    arguments: tuple[Any, ...] = ()
+    options: tuple[tuple[str, Any], ...] = ()
+
+    def of(self, product: Tensor) -> Tensor:
+        """Return the logits for some outputs of the head's linear module."""
+        if self.operation is None:
+            return product
+        arguments = [x.of(product) if isinstance(x, Formula) else x for x in self.arguments]
+        return self.operation(*arguments, **dict(self.options))
 
 
 class Softmax(NamedTuple):

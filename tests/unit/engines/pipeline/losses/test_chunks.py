@@ -19,10 +19,10 @@ from elaswave.config import Model
 from elaswave.engines.pipeline.evaluation import count_correct
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.losses import chunk_size
-from elaswave.engines.pipeline.losses.formulas import Formula
 from elaswave.engines.pipeline.losses.loss import Loss
 from elaswave.engines.pipeline.losses.next_token import next_token_loss, pending_in
 from elaswave.engines.pipeline.losses.pending_logits import PendingLogits
+from elaswave.engines.pipeline.losses.softmax import Formula
 from elaswave.engines.pipeline.models.gpt import GPT, Block, Embedding, Head
 from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup

@@ -1,31 +1,17 @@
-"""Records what a model's own code does to each logit after its head, such as a cap, and repeats that on chunks."""
+"""Records what a model's own code does to each logit after its head, such as a cap, as a `Formula`."""
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.engines.pipeline.losses.next_token import Deferred, logits_in
-lazy from elaswave.engines.pipeline.losses.pending_logits import PendingLogits
+from elaswave.engines.pipeline.losses.pending_logits import PendingLogits
+from elaswave.engines.pipeline.losses.softmax import Formula
 
 UNFIT = frozenset({torch.Tag.inplace, torch.Tag.out, torch.Tag.nondeterministic_seeded})
-
-
-class Formula(NamedTuple):
-    """An elementwise operation on numbers and further formulas. Without one, it stands for the head's own output."""
-
-    operation: Any = None
-    arguments: tuple[Any, ...] = ()
-    options: tuple[tuple[str, Any], ...] = ()
-
-    def of(self, product: torch.Tensor) -> torch.Tensor:
-        """Return the logits for some outputs of the head's linear module."""
-        if self.operation is None:
-            return product
-        arguments = [x.of(product) if isinstance(x, Formula) else x for x in self.arguments]
-        return self.operation(*arguments, **dict(self.options))
 
 
 class NeedsValues(RuntimeError):
