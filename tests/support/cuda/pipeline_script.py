@@ -1,4 +1,4 @@
-"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama [varlen]|groups]`."""
+"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama [varlen]|groups|chunks]`."""
 
 import sys
 
@@ -13,12 +13,13 @@ from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
 if "varlen" in sys.argv:
     varlen.install()
-precision = "bf16" if "varlen" in sys.argv else "fp32"
+precision = "bf16" if {"varlen", "chunks"} & {*sys.argv} else "fp32"
 degree = 2 if "groups" in sys.argv else 1
 name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"
+sizes = {"vocabulary": 20_000, "sequence_length": 128} if "chunks" in sys.argv else {"sequence_length": 8}
 config = from_mapping(
     {
-        "model": {"name": name, "layers": 2, "width": 16, "heads": 2, "sequence_length": 8, "dropout": 0.1},
+        "model": {"name": name, "layers": 2, "width": 16, "heads": 2, "dropout": 0.1, **sizes},
         "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2, "precision": precision},
         "optimizer": {"warmup_steps": 1},
         "parallelism": {"stages": int(sys.argv[2]), "tensor": degree, "expert": degree},
