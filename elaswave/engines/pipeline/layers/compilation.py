@@ -10,7 +10,6 @@ import importlib.util
 import os
 import shutil
 from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -40,6 +39,16 @@ COMPILED_LAYERS = Patch(
 SETTING = "training.compile"
 BACKEND: Any = "inductor"
 NEEDS = "install a C++ compiler and Python's headers (on Debian: g++ and python3-dev)"
+UNTIMED: dict[str, Any] = {
+    "deterministic": True,  # of reductions and products; only pointwise kernels are timed, whose bits don't vary
+    "shape_padding": False,  # even in that mode, it follows the times that other jobs have left in the cache
+    "benchmark_fusion": False,
+    "benchmark_epilogue_fusion": False,
+    "max_autotune": False,
+    "max_autotune_gemm": False,
+    "coordinate_descent_tuning": False,
+}
+"""Inductor's options for exact and compact numerics, whatever the environment sets: no time decides a bit."""
 
 
 def check_compiler(device: torch.device) -> None:
@@ -68,14 +77,20 @@ def _probe(zeros: torch.Tensor) -> torch.Tensor:
 
 
 class LayerCompiler:
-    """Makes the layers of one model run compiled."""
+    """Makes the layers of one model run compiled.
+
+    Attributes:
+        compilations: how many have begun in its calls; those of backward passes follow later, and don't count.
+    """
 
     def __init__(self, num_layers: int, on_compile: Callable[[], None]) -> None:
-        """Prepare for a model of so many layers; `on_compile` is called whenever a compilation begins."""
+        """Prepare for so many layers, of all ranks of a group; `on_compile` is called when a compilation begins."""
         self._dynamo: Any = import_module("torch._dynamo")
-        self._on_compile = lambda *_: on_compile()
-        self._compiled = torch.compile(_call, backend=BACKEND, fullgraph=True, dynamic=False)
-        limit = 2 * SHAPES_MAX * num_layers  # one worker may come to hold all layers, each of its own kind
+        self.on_compile = on_compile
+        self.compilations = 0
+        options = UNTIMED if BACKEND == "inductor" and torch.are_deterministic_algorithms_enabled() else None
+        self._compiled = torch.compile(_call, backend=BACKEND, fullgraph=True, dynamic=False, options=options)
+        limit = 2 * SHAPES_MAX * (num_layers + 1)  # each layer, and the loss, may be of a kind of its own
         self._settings = {
             "recompile_limit": limit,
             "accumulated_recompile_limit": max(limit, self._dynamo.config.accumulated_recompile_limit),
@@ -90,6 +105,13 @@ class LayerCompiler:
                 part.is_compiled = True
         return partial(self._forward, name, set())
 
+    def compiled[**P, T](self, name: str, function: Callable[P, T]) -> Callable[P, T]:
+        """Return a plain function that runs compiled as the layers do; `name` is for messages, such as "the loss".
+
+        Each shape of its tensors, and each value of its other arguments, has its own code.
+        """
+        return partial(self._run, name, function)
+
     def _forward(self, name: str, shapes: set[object], forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
         """Call the `forward` of the layer `name` compiled; `shapes` has those of its inputs in training so far."""
         if torch.is_grad_enabled():  # evaluations run uncompiled, so their shapes don't count
@@ -97,25 +119,35 @@ class LayerCompiler:
         if len(shapes) > SHAPES_MAX:
             why = f"layer {name} gets inputs of more than {SHAPES_MAX} shapes, and each takes a compilation"
             raise ConfigError(SETTING, True, f"{why}; pad the batches to fewer lengths, or leave this out")
-        dynamo = self._dynamo
+        return self._run(f"layer {name}", forward, *args, **named)
+
+    def _run(self, name: str, function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+        """Call a function compiled; raise ConfigError if torch can't make one graph of it."""
+        errors = self._dynamo.exc
         try:
             try:
-                return self._call_compiled(forward, args, named)
-            except dynamo.exc.FailOnRecompileLimitHit:  # each value of a number that changes has its own code
-                log.info(f"layer {name} is compiled again and again; keep the numbers that change in buffers")
+                return self._call_compiled(function, args, named)
+            except errors.FailOnRecompileLimitHit:  # each value of a number that changes has its own code
+                log.info(f"{name} is compiled again and again; keep the numbers that change in buffers")
                 torch.compiler.reset()
-                return self._call_compiled(forward, args, named)
-        except (dynamo.exc.TorchDynamoException, dynamo.exc.FailOnRecompileLimitHit) as error:
-            why = f"layer {name} can't be compiled as one graph ({_cause_of(error)})"
+                return self._call_compiled(function, args, named)
+        except (errors.TorchDynamoException, errors.FailOnRecompileLimitHit) as error:
+            why = f"{name} can't be compiled as one graph ({_cause_of(error)})"
             raise ConfigError(SETTING, True, f"{why}; see docs/pipeline.md, or leave this out") from error
 
-    def _call_compiled(self, forward: Callable[..., Any], args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call `forward` compiled, with this compiler's settings and callback in force only for the call."""
-        dynamo = self._dynamo
-        with dynamo.config.patch(self._settings), ExitStack() as stack:
-            dynamo.callback_handler.register_start_callback(self._on_compile)
-            stack.callback(dynamo.callback_handler.remove_start_callback, self._on_compile)
-            return self._compiled(forward, *args, **named)
+    def _call_compiled(self, function: Callable[..., Any], args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Call a function compiled, with this compiler's settings and callback in force only for the call."""
+        callbacks = self._dynamo.callback_handler
+        callbacks.register_start_callback(self._note_start)
+        try:
+            with self._dynamo.config.patch(self._settings):
+                return self._compiled(function, *args, **named)
+        finally:
+            callbacks.remove_start_callback(self._note_start)
+
+    def _note_start(self, _: object) -> None:
+        self.compilations += 1
+        self.on_compile()
 
 
 def _call(forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
