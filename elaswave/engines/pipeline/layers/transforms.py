@@ -34,7 +34,12 @@ class Sharder(Protocol):
 class Compiler(Protocol):
     """Compiles the blocks of a worker's layers; see `compilation`."""
 
+    compilations: int
+    on_compile: Callable[[], None]
+
     def wrapper_for(self, name: str, block: nn.Module, /) -> Callable[..., Any]: ...
+
+    def compiled[**P, T](self, name: str, function: Callable[P, T], /) -> Callable[P, T]: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
