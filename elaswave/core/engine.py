@@ -54,6 +54,9 @@ class Engine:
     def prepare(self) -> None:
         """Do slow setup before this worker asks for a rank, as the others wait for it once it has one."""
 
+    def stay_ready(self) -> None:
+        """Keep up with the job; called again and again while this worker waits for a rank."""
+
     def begin(self) -> None:
         """Do the setup that needs this worker's rank, before it enters its first view."""
 

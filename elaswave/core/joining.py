@@ -172,7 +172,7 @@ def take_rank(member: Member) -> None:
             versions=facts,
             deadline=deadline,
             resumes=member.restart.follows_lost_state,
-            is_outdated=member.body.is_overtaken,
+            is_outdated=lambda: member.engine.stay_ready() or member.body.is_overtaken(),
         )
     else:
         communicator.timeout_s = config.elasticity.collective_timeout_s

@@ -147,8 +147,8 @@ def history_of(starter: Starter, folder: Path, **options: object) -> History:
         return job.wait()
 
 
-def wait_until(ready: Callable[[], bool]) -> None:
-    deadline = Deadline(WAIT_TIMEOUT_S)
+def wait_until(ready: Callable[[], bool], timeout_s: float = WAIT_TIMEOUT_S) -> None:
+    deadline = Deadline(timeout_s)
     while not ready():
         assert not deadline.passed(), f"{ready.__qualname__} has not come true"
         time.sleep(LOOK_S)
