@@ -106,10 +106,12 @@ class ShellLayer(nn.Module, ABC):
     Attributes:
         around: the layer's own module, and those of the shell. `train` sets their mode, too.
         own_block: that module if it is a block, or has all blocks; otherwise None.
+        compiled_part: that module if `training.compile` covers it, as it does blocks and the norms after them.
     """
 
     around: list[nn.Module]
     own_block: nn.Module | None
+    compiled_part: nn.Module | None
 
     def __init__(self, shell: Any, name: str) -> None:
         super().__init__()

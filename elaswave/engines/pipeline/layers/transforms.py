@@ -124,5 +124,5 @@ def prepare_layer(layer: nn.Module, options: LayerOptions, transforms: Sequence[
 
 
 def _block_of(layer: nn.Module) -> nn.Module | None:
-    """Return the part of a layer that is compiled: all of it, or in a shell only a block."""
-    return layer.own_block if isinstance(layer, ShellLayer) else layer
+    """Return the part of a layer that is compiled: all of it, or in a shell only a block or a norm."""
+    return layer.compiled_part if isinstance(layer, ShellLayer) else layer

@@ -279,6 +279,7 @@ class ModuleLayer(ShellLayer):
         self._non_persistent_buffers_set = owner._non_persistent_buffers_set
         self._modules = owner._modules
         vars(self)["own_block"] = owner if name in (parts.blocks or (parts.trunk,)) else None  # no submodule either
+        vars(self)["compiled_part"] = owner if name in parts.after_blocks else self.own_block
         self._has_all_blocks = self._is_first and not parts.blocks
         MODELS_INTERNALS.check()
         _keep_vectors_in_float32(self, name, shell._keep_in_fp32_modules_strict)
