@@ -1,12 +1,14 @@
-"""Layers that Inductor has compiled keep their bits when they move to other workers, which compile them anew."""
+"""Layers that Inductor has compiled keep their bits when they move to other workers, which have compiled ahead."""
 
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
+from support.compilations import noted_in
 from support.huggingface import save_config
-from support.training import HELD_S, PATIENT, MiniJob, Starter, digests, fault
+from support.training import HELD_S, PATIENT, MiniJob, Starter, digests, fault, wait_until
 
+from elaswave.faults.coordination import ranks_hit, release
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
 
@@ -17,8 +19,12 @@ STEPS = 7
 @pytest.mark.timeout(900)
 @pytest.mark.draw(1)
 @pytest.mark.parametrize("kind", ["gpt", "llama"])
-def test_a_kill_that_moves_layers_and_a_replacement_change_no_bit(tmp_path: Path, kind: str):
-    """The two jobs share no compiled code. The GPT has dropout, and the Llama packed documents."""
+def test_a_standby_a_new_cut_and_a_replacement_change_no_bit_and_wait_for_no_compiler(tmp_path: Path, kind: str):
+    """The two jobs share no compiled code. The GPT has dropout, and the Llama packed documents.
+
+    Only the job with the kills recomputes. A standby replaces its first victim, and a new process its second one, after
+    a step in which the survivor has had all layers.
+    """
     words = [*PATIENT, "--training.compile=true"]
     if kind == "llama":
         save_config(tmp_path / "model", kind)
@@ -27,21 +33,41 @@ def test_a_kill_that_moves_layers_and_a_replacement_change_no_bit(tmp_path: Path
     @contextmanager
     def job_of(name, *more, **options):
         with (
-            closing(Starter(TORCHINDUCTOR_CACHE_DIR=str(tmp_path / f"cache-{name}"))) as starter,
+            closing(
+                Starter("support.compilations", TORCHINDUCTOR_CACHE_DIR=str(tmp_path / f"cache-{name}"))
+            ) as starter,
             MiniJob(starter, tmp_path / name, steps=STEPS, overrides=[*words, *more], **options) as job,
         ):
             yield job
 
+    def events_of(kind):
+        return [event for event in Follower(tmp_path / "two").drain() if event["kind"] == kind]
+
     with job_of("one", workers=1) as job:
         expected = digests(job.wait(400))
-    faults = fault([1], "backward", 3) + fault([0], "step", 5, what="hold", for_s=HELD_S)
+    faults = fault([0], "forward", 2, what="hold", for_s=HELD_S) + fault([1], "backward", 3)
+    faults += fault([0], "backward", 4) + fault([1], "step", 5, what="hold", for_s=HELD_S)
     grid = "--parallelism.stages=2", "--parallelism.schedule=1f1b-split"
-    with job_of("two", *grid, workers=2, faults=faults) as job:
-        job.replace_the_dead(hold=1)
+    recomputing = "--training.activation_checkpointing=true", "--training.keep_attention=true"
+    with job_of("two", *grid, *recomputing, workers=2, faults=faults, replace=False) as job:
+        wait_until(lambda: bool(ranks_hit(job.folder, 0)), 400)
+        job.add_standby()
+        wait_until(lambda: bool(events_of(Kind.SPARE)), 400)
+        release(job.folder, 0)
+        assert job.ended(400) is not None
+        wait_until(lambda: job.standby_for(1) is not None)
+        job.replace_the_dead(hold=3)
         history = job.wait(400)
     assert digests(history) == expected
     assert all(any(tmp_path.glob(f"cache-{name}/*/*.so")) for name in ("one", "two"))
-    assert len(history.deaths) == 1
+    assert len(history.deaths) == 2
     assert history.slow == ()
-    recoveries = [event for event in Follower(tmp_path / "two").drain() if event["kind"] == Kind.RECOVERY]
-    assert len({str(event["layers"]) for event in recoveries if event["rank"] == 0}) > 1, "its layers have changed"
+    recoveries = events_of(Kind.RECOVERY)
+    assert "swap" in {event["choice"] for event in recoveries}
+    assert len({str(event["layers"]) for event in recoveries if event["rank"] == 1}) > 1, "its layers have changed"
+    joined_t = {event["pid"]: event["t"] for event in events_of(Kind.JOINED)}
+    noted = noted_in(job.folder)
+    assert len(joined_t) == 4
+    assert {each["pid"] for each in noted if each["of"] == "DYNAMO"} == joined_t.keys()
+    assert "LAZY_BACKWARD" in {each["of"] for each in noted}
+    assert [each for each in noted if each["t"] > joined_t[each["pid"]]] == [], "no member has compiled"

@@ -80,6 +80,7 @@ class HeldLayers:
         self._gradients = gradients
         self._meters = meters
         self._options = options
+        self.compiler = options.compiler
         self.device = CPU
         self.host_copies: HostCopies | None = None
         self.float32_parameters = () if weights.dtype is torch.float32 else layers.float32_parameters
@@ -114,6 +115,10 @@ class HeldLayers:
         """Return the context of a step's passes, in which the layers are as the script has them."""
         return nullcontext() if self.follower is None else self.follower.computing(step, is_alone=is_alone)
 
+    def building(self) -> AbstractContextManager[None]:
+        """Return the context in which layers are built, from the script's modules as they are by now."""
+        return nullcontext() if self.follower is None else self.follower.building()
+
     # -- modules -----------------------------------------------------------------------------------------------
 
     def hold(self, numbers: Sequence[int], keys: Sequence[BucketKey], version: int) -> None:
@@ -132,6 +137,16 @@ class HeldLayers:
         self._gradients.hold(buckets)
         self._add_layers(numbers)
         self.numbers = tuple(numbers)
+
+    def hold_blank(self, numbers: Sequence[int]) -> None:
+        """Switch to new copies of some layers, whose weights are zeros of their own; they have no sums."""
+        self._drop_layers([*self.modules])
+        if self.device == CPU:
+            gc.collect()
+        for number in numbers:
+            self._add_layer(number, is_blank=True)
+            for parameter, _ in self.parameters[number]:
+                parameter.data.zero_()
 
     def copy_again(self, numbers: Collection[int], *, has_other_parts: bool = False) -> None:
         """Rebuild those of the layers `numbers` that this worker holds; their weights and gradient sums stay."""
@@ -168,7 +183,7 @@ class HeldLayers:
 
     def _add_layers(self, numbers: Sequence[int]) -> None:
         """Build those of some layers that are not here; their weights come later."""
-        with nullcontext() if self.follower is None else self.follower.building():
+        with self.building():
             for number in numbers:
                 if number not in self.modules:
                     self._add_layer(number)
@@ -177,7 +192,7 @@ class HeldLayers:
                 {n: self._in_compute_dtype(x) for n, x in self.parameters.items()}, self.weights
             )
 
-    def _add_layer(self, number: int) -> None:
+    def _add_layer(self, number: int, *, is_blank: bool = False) -> None:
         """Build a layer, prepare it for training, move it to the device, and start to watch it for changes."""
         layers = self.layers
         module = layers.build_for_computation(number, self.weights.dtype)
@@ -187,7 +202,7 @@ class HeldLayers:
         prepare_layer(module, replace(self._options, name=name, sharder=layers.sharder(number), note_rows=note_rows))
         self.parameters[number] = layers.parameters_in(number, module)
         self._host_parameters[number] = self._in_compute_dtype(self.parameters[number])
-        if self.device != CPU:  # moving replaces the parameters, so they are listed again
+        if self.device != CPU or is_blank:  # moving replaces the parameters, also a script's, so they are listed again
             move_to_device(module, self.device)
             self.parameters[number] = layers.parameters_in(number, module)
             self._meters.memory.note(number, LayerPeaks(buffers=sum(buffer.nbytes for buffer in module.buffers())))
@@ -207,7 +222,7 @@ class HeldLayers:
         """Keep the passes in this context out of the step's records, and compile nothing for them."""
         self._records_passes = False
         try:
-            with nullcontext() if self._options.compiler is None else torch.compiler.set_stance(EAGER):
+            with nullcontext() if self.compiler is None else torch.compiler.set_stance(EAGER):
                 yield
         finally:
             self._records_passes = True

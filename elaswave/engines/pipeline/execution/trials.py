@@ -31,6 +31,7 @@ class Trials:
 
     Attributes:
         step: the step in which each segment gets a `TrialPass`; 0 for none.
+        compiled_for: the samples of the passes that have compiled something; see `warm_up`.
     """
 
     def __init__(self, held: HeldLayers, calls: LayerCalls, loss: Loss, group: ModelParallelGroup) -> None:
@@ -40,6 +41,8 @@ class Trials:
         self._loss = loss
         self._group = group
         self.step = 0
+        self.compiled_for: list[Sequence[int]] = []
+        self._compilations = 0  # before the present pass
         self._writing_layers = set[str]()  # those that have written anything in a trial
         self._tried_segments = set[tuple[int, int]]()
 
@@ -55,9 +58,13 @@ class Trials:
             self.try_pass(segment)
         for number in range(start, stop):
             held.watches[number].begin()
+        if held.compiler is not None:
+            self._compilations = held.compiler.compilations
 
     def after_pass(self, segment: Segment) -> None:
         """Find the buffers that the pass has changed; raise ConfigError if an output depends on one of them."""
+        if (compiler := self._held.compiler) is not None and compiler.compilations != self._compilations:
+            self.compiled_for.append(segment.samples[1])
         watches = self._held.watches
         written = {n: changed for n in range(segment.start, segment.stop) if (changed := watches[n].end())}
         if not written:

@@ -43,7 +43,6 @@ UNTIMED: dict[str, Any] = {
     "deterministic": True,  # of reductions and products; only pointwise kernels are timed, whose bits don't vary
     "shape_padding": False,  # even in that mode, it follows the times that other jobs have left in the cache
     "benchmark_fusion": False,
-    "benchmark_epilogue_fusion": False,
     "max_autotune": False,
     "max_autotune_gemm": False,
     "coordinate_descent_tuning": False,

@@ -74,9 +74,9 @@ def of_script():
     return [part for kind in kinds for part in (nn.Linear(WIDTH, WIDTH), kind())]
 
 
-@pytest.mark.parametrize(("make", "kinds"), [(gpt, 3), (llama, 1), (of_script, 11)])
+@pytest.mark.parametrize(("make", "kinds"), [(gpt, 3), (llama, 2), (of_script, 11)])
 def test_each_kind_is_compiled_once_and_computes_what_it_does_uncompiled(make, kinds, graphs):
-    """The script's first linear layer is a kind of its own, as its input takes no gradient."""
+    """The script's first linear layer is a kind of its own, as its input takes no gradient; so is a final norm."""
     model = make()
     build = of_vectors if make is of_script else stage_of
     compiled, plain = build(model), build(model, compiles=False)
@@ -98,6 +98,40 @@ def test_cuts_and_moved_layers_change_no_bit_and_compile_nothing(checkpointing, 
     assert compute([first, second], [(0, 0, 4), (1, 4, 12)], 0) == loss
     assert same_sums(sums_of([first, second]), sums_of([alone]))
     assert len(graphs) == 3
+
+
+def test_a_plain_function_has_code_for_each_shape_and_must_be_one_graph(graphs):
+    compiler = compilation.LayerCompiler(1, lambda: None)
+    doubled = compiler.compiled("the loss", lambda x: 2 * x)
+    assert [doubled(torch.ones(size)).sum() for size in (2, 3, 4, 2)] == [4, 6, 8, 4]
+    assert len(graphs) == compiler.compilations == 3
+    with pytest.raises(ConfigError, match="the loss can't be compiled as one graph"):
+        compiler.compiled("the loss", lambda x: x if x.sum() > 0 else -x)(torch.ones(2))
+
+
+@pytest.mark.parametrize("numerics", ["exact", "compact", "fast"])
+def test_only_fast_numerics_let_inductor_choose_by_time(numerics, monkeypatch):
+    monkeypatch.setattr(compilation, "BACKEND", "inductor")
+    seen = {}
+
+    def compile_fx(graph, inputs, config_patches, **_):
+        with torch._inductor.config.patch(config_patches):
+            seen.update(torch._inductor.config.get_config_copy())
+        return graph.forward
+
+    monkeypatch.setattr("torch._inductor.compile_fx.compile_fx", compile_fx)
+    was_deterministic = torch.are_deterministic_algorithms_enabled()
+    torch.use_deterministic_algorithms(False)
+    try:
+        with (
+            ew.join(ew.load_config(None, [f"--training.numerics={numerics}"])),
+            torch._inductor.config.patch(max_autotune=True, deterministic=False),
+        ):
+            compilation.LayerCompiler(1, lambda: None).compiled("the loss", torch.sin)(torch.ones(2))
+    finally:
+        torch.use_deterministic_algorithms(was_deterministic)
+    is_fast = numerics == "fast"
+    assert (seen["max_autotune"], seen["shape_padding"], not seen["deterministic"]) == (is_fast,) * 3
 
 
 def test_a_block_with_a_hook_does_not_get_the_code_of_one_without():
