@@ -30,6 +30,7 @@ COMPILED_LAYERS = Patch(
     reads=(
         "torch._dynamo:{callback_handler, exc.TorchDynamoException, exc.FailOnRecompileLimitHit}",
         "torch._dynamo.config:{recompile_limit, accumulated_recompile_limit, skip_nnmodule_hook_guards}",
+        "torch._dynamo.config:_make_closure_patcher",
     ),
     reason="A pipeline's compiled layers never fall back to other code, and their compilation isn't taken for a hang.",
     tested="torch",
@@ -90,12 +91,12 @@ class LayerCompiler:
         options = UNTIMED if BACKEND == "inductor" and torch.are_deterministic_algorithms_enabled() else None
         self._compiled = torch.compile(_call, backend=BACKEND, fullgraph=True, dynamic=False, options=options)
         limit = 2 * SHAPES_MAX * (num_layers + 1)  # each layer, and the loss, may be of a kind of its own
-        self._settings = {
-            "recompile_limit": limit,
-            "accumulated_recompile_limit": max(limit, self._dynamo.config.accumulated_recompile_limit),
-            "skip_nnmodule_hook_guards": False,  # or a layer with hooks would get the code of one without
-            "suppress_errors": False,
-        }
+        self._apply_settings = self._dynamo.config._make_closure_patcher(  # `patch` would double a call's overhead
+            recompile_limit=limit,
+            accumulated_recompile_limit=max(limit, self._dynamo.config.accumulated_recompile_limit),
+            skip_nnmodule_hook_guards=False,  # or a layer with hooks would get the code of one without
+            suppress_errors=False,
+        )
 
     def wrapper_for(self, name: str, block: nn.Module) -> Callable[..., Any]:
         """Return a wrapper that runs `block.forward` compiled; its keyed dropouts become torch's fusable ones."""
@@ -138,10 +139,11 @@ class LayerCompiler:
         """Call a function compiled, with this compiler's settings and callback in force only for the call."""
         callbacks = self._dynamo.callback_handler
         callbacks.register_start_callback(self._note_start)
+        restore_settings = self._apply_settings()
         try:
-            with self._dynamo.config.patch(self._settings):
-                return self._compiled(function, *args, **named)
+            return self._compiled(function, *args, **named)
         finally:
+            restore_settings()
             callbacks.remove_start_callback(self._note_start)
 
     def _note_start(self, _: object) -> None:
