@@ -4,9 +4,10 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
+from support import compilations
 from support.compilations import noted_in
 from support.huggingface import save_config
-from support.training import HELD_S, PATIENT, MiniJob, Starter, digests, fault, wait_until
+from support.training import HELD_S, PATIENT, MiniJob, Starter, digests, fault, history_of, wait_until
 
 from elaswave.faults.coordination import ranks_hit, release
 from elaswave.run.event_files import Follower
@@ -71,3 +72,29 @@ def test_a_standby_a_new_cut_and_a_replacement_change_no_bit_and_wait_for_no_com
     assert {each["pid"] for each in noted if each["of"] == "DYNAMO"} == joined_t.keys()
     assert "LAZY_BACKWARD" in {each["of"] for each in noted}
     assert [each for each in noted if each["t"] > joined_t[each["pid"]]] == [], "no member has compiled"
+
+
+@pytest.mark.slow
+def test_a_shape_that_comes_later_reaches_the_other_stages_and_a_waiting_standby(starter, folder: Path, tmp_path: Path):
+    """A script's job meets its second shape in step 1. A standby replaces a victim, and then nobody replaces it."""
+    script = [str(Path(compilations.__file__).with_name("scripts") / "compiled_script.py"), "--training.steps=6"]
+    faults = "".join(fault([0], "forward", step, what="hold", for_s=HELD_S) for step in (1, 3))
+    faults += fault([1], "backward", 4) + fault([1], "backward", 5)
+    grid = [*PATIENT, "--parallelism.stages=2"]
+
+    def backward_graphs_of(pid):
+        return sum(each["pid"] == pid and each["of"] == "LAZY_BACKWARD" for each in noted_in(folder))
+
+    with MiniJob(starter, folder, script=[*script, *grid], workers=2, faults=faults, replace=False) as job:
+        standby = job.spawn(2, ELASWAVE_SPARE="1")
+        wait_until(lambda: any(event["kind"] == Kind.SPARE for event in Follower(folder).drain()))
+        assert backward_graphs_of(standby) == 3, "one for each kind"
+        release(folder, 0)
+        wait_until(lambda: bool(ranks_hit(folder, 1)) and backward_graphs_of(standby) == 6)
+        release(folder, 1)
+        history = job.wait()
+    assert len(history.deaths) == 2
+    events = Follower(folder).drain()
+    before_kills_t = min(event["t"] for event in events if event["kind"] == Kind.STEP_COMMITTED and event["step"] == 3)
+    assert max(each["t"] for each in noted_in(folder)) < before_kills_t
+    assert digests(history) == digests(history_of(starter, tmp_path / "one", script=script, workers=1))
