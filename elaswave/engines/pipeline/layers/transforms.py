@@ -34,7 +34,12 @@ class Sharder(Protocol):
 class Compiler(Protocol):
     """Compiles the blocks of a worker's layers; see `compilation`."""
 
+    compilations: int
+    on_compile: Callable[[], None]
+
     def wrapper_for(self, name: str, block: nn.Module, /) -> Callable[..., Any]: ...
+
+    def compiled[**P, T](self, name: str, function: Callable[P, T], /) -> Callable[P, T]: ...
 
 
 class Head(Protocol):
@@ -135,7 +140,7 @@ def prepare_layer(layer: nn.Module, options: LayerOptions, transforms: Sequence[
 
 
 def _block_of(layer: nn.Module, options: LayerOptions) -> nn.Module | None:
-    """Return the part of a layer that is compiled: all of it, or in a shell only a block; of a head, only its loss."""
+    """Return the part of a layer that is compiled: all of it, or in a shell a block or a norm; no part of a head."""
     if options.head and options.head.layer == options.name:
         return None
-    return layer.own_block if isinstance(layer, ShellLayer) else layer
+    return layer.compiled_part if isinstance(layer, ShellLayer) else layer
