@@ -37,15 +37,18 @@ class Lockstep:
     def __init__(self, degrees: Degrees) -> None:
         ranks = range(degrees.group_size)
         self.groups = [ModelParallelGroup(degrees, rank, partial(self._shift, rank)) for rank in ranks]
+        for group in self.groups:
+            group.overlap_elements = 0  # so that a few tokens take the way of many
         self._barrier = Barrier(len(ranks), timeout=EXCHANGE_TIMEOUT_S)
-        self._posted: dict[int, dict[int, torch.Tensor]] = {}
+        self._posted: dict[int, Messages] = {}
 
     def _shift(self, rank: int, sends: Messages, receives: Messages) -> None:
         """Emulate `Group.shift` for one rank: post its sends, and copy what it receives once all ranks have posted."""
-        self._posted[rank] = dict(sends)
+        self._posted[rank] = sends
         self._barrier.wait()
+        arriving = {peer: (x for to, x in posted if to == rank) for peer, posted in self._posted.items()}
         for peer, tensor in receives:
-            tensor.copy_(self._posted[peer][rank].view_as(tensor))
+            tensor.copy_(next(arriving[peer]).view_as(tensor))
         self._barrier.wait()
 
     def run[T](self, work: Callable[[int], T]) -> list[T]:
