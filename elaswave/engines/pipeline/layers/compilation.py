@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
+from types import MethodType
 from typing import Any
 
 import torch
@@ -88,6 +89,9 @@ class LayerCompiler:
         for part in block.modules():
             if isinstance(part, KeyedDropout):
                 part.is_compiled = True
+            # torch gives a module whose `forward` is a partial function code of its own, but not one with a method.
+            if isinstance(wrapped := vars(part).get("forward"), partial):
+                part.forward = MethodType(_call, wrapped)
         return partial(self._forward, name, set())
 
     def _forward(self, name: str, shapes: set[object], forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
