@@ -15,7 +15,8 @@ from elaswave.engines.pipeline.execution.group_exchange import MODEL_PARALLEL, s
 
 
 def spoilt_shift(member, meters, sends, receives) -> None:
-    shift_in_group(member, meters, sends, receives)
+    if wait := shift_in_group(member, meters, sends, receives):
+        wait()
     order = Path(os.environ.get("SPOILS_EXCHANGE", "/"))
     backend = member.collective_backend
     if order.name == "counts":

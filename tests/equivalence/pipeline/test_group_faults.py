@@ -98,8 +98,6 @@ def test_heads_that_do_not_divide_are_refused_with_the_degrees_that_work(tmp_pat
 
 @pytest.mark.slow
 def test_what_a_group_cannot_cut_is_refused(one_group, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="can't be compiled"):
-        train_alone(tmp_path, parallelism={"tensor": 2}, training={"compile": True})
     export(checkpoint(one_group[0], 6), base := tmp_path / "base.safetensors")
     model = tomllib.loads(CONFIG)["model"] | {"adapter_rank": 2, "base": str(base)}
     with pytest.raises(ConfigError, match=r"use model\.lora"):
@@ -227,12 +225,32 @@ def test_a_script_sees_whole_weights_through_a_kill(degree, starter, folder: Pat
     torch.testing.assert_close(seen, expected, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("degree", [TENSOR, "--parallelism.expert=2"])
+def test_a_compiled_job_keeps_its_bits_through_a_kill_in_a_group(degree: str, tmp_path: Path) -> None:
+    """The GPT has dropout. The mixture's survivors see other numbers of rows than the healthy job's workers."""
+    settings = [*PATIENT, degree, "--training.compile=true"]
+    if degree == TENSOR:
+        job_options = {"steps": 6, "overrides": settings}
+    else:
+        job_options = {"script": [grouped_script.__file__, str(tmp_path / "seen.pt"), *settings]}
+    with closing(Starter("support.always_overlap")) as starter:
+        with MiniJob(starter, tmp_path / "healthy", workers=2, **job_options) as job:
+            expected = digests(job.wait(400))
+        with MiniJob(starter, tmp_path / "killed", faults=fault([3], "backward"), replace=False, **job_options) as job:
+            history = job.wait(400)
+    assert -signal.SIGKILL in job.statuses
+    assert digests(history) == expected
+
+
 @pytest.fixture(scope="module")
 def there() -> Iterator[Starter]:
     """A warm process that knows the simulated accelerator, and can spoil an exchange."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GLOO_FOR_NCCL", "apart")
-        modules = "support.small_device", "support.gloo_for_nccl", "support.spoilt_exchange"
+        modules = "support.small_device", "support.gloo_for_nccl", "support.spoilt_exchange", "support.always_overlap"
         with closing(Starter(*modules, **pretended.environment())) as process:
             yield process
 

@@ -40,8 +40,9 @@ def weights_of(layers: Layers) -> Named:
     return {weight.stored_name: flat[weight.start : weight.stop].view(weight.shape) for weight in table.parameters}
 
 
-def prepared(layers: Layers, number: int, dtype: torch.dtype) -> nn.Module:
-    options = LayerOptions(model=layers.model.architecture, dtype=dtype, sharder=layers.sharder(number))
+def prepared(layers: Layers, number: int, dtype: torch.dtype, compiler: Any = None) -> nn.Module:
+    sharder = layers.sharder(number)
+    options = LayerOptions(model=layers.model.architecture, dtype=dtype, sharder=sharder, compiler=compiler)
     return prepare_layer(layers.build_for_computation(number, dtype), options)
 
 
@@ -52,9 +53,18 @@ class Group:
         boundaries: the first tensor that each layer of rank 0 has returned last.
     """
 
-    def __init__(self, model: Any, degrees: Degrees, *, loss: Any = None, dtype: torch.dtype = torch.float32) -> None:
+    def __init__(
+        self,
+        model: Any,
+        degrees: Degrees,
+        *,
+        loss: Any = None,
+        dtype: torch.dtype = torch.float32,
+        compiler: Any = None,
+    ) -> None:
         whole = Layers(model, seed=0, loss=loss)
         self._lockstep = Lockstep(degrees)
+        self.groups = self._lockstep.groups
         self.ranks: list[Any] = [ShardedLayers(whole, x) if x.size > 1 else whole for x in self._lockstep.groups]
         self.weights = weights_of(self.ranks[0])
         self.boundaries: dict[int, torch.Tensor] = {}
@@ -63,7 +73,7 @@ class Group:
         self._uses: list[tuple[str, nn.Parameter]] = []
         for rank, layers in enumerate(self.ranks):
             layers.enter(rank)
-            self.stacks.append([prepared(layers, number, dtype) for number in range(layers.num_layers)])
+            self.stacks.append([prepared(layers, number, dtype, compiler) for number in range(layers.num_layers)])
             for number, layer in enumerate(self.stacks[-1]):
                 for name, index in layers.parameter_table.of_layer(number):
                     stored_name = layers.parameter_table.parameters[index].stored_name
@@ -71,8 +81,11 @@ class Group:
                     layer.get_parameter(name).data = self.weights[stored_name].to(dtype)
                     self._uses.append((stored_name, layer.get_parameter(name)))
 
-    def run(self, batches: Sequence[Batch], *, recomputes: bool = False) -> tuple[float, Named]:
-        """The sum of the losses of one round of micro-batches, and its whole gradients."""
+    def run(self, batches: Sequence[Batch], *, recomputes: bool = False, alone: bool = False) -> tuple[float, Named]:
+        """The sum of the losses of one round of micro-batches, and its whole gradients.
+
+        With `alone`, one rank runs after the other, without communication.
+        """
 
         def train(rank: int) -> float:
             layers = self.ranks[rank]
@@ -96,7 +109,11 @@ class Group:
             self._lockstep.groups[rank].share_of(loss).backward()
             return loss.item() * self._lockstep.groups[rank].counts_samples
 
-        loss = sum(self.together(train))
+        def train_alone(rank: int) -> float:
+            with self.groups[rank].alone():
+                return train(rank)
+
+        loss = sum(map(train_alone, range(len(self.groups))) if alone else self.together(train))
         sums = {name: torch.zeros_like(weight) for name, weight in self.weights.items()}
         for name, parameter in self._uses:
             if parameter.grad is not None:

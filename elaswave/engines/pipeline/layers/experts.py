@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from elaswave.engines.pipeline.layers.operators import Ordered
 from elaswave.engines.pipeline.layers.spec import FLOAT32
 from elaswave.errors import ConfigError
 
@@ -68,20 +69,27 @@ class _CountChoices:
     rate: float
 
     def __call__(self, router: nn.Module, inputs: object, output: object) -> None:
-        """Add the tokens that the router has sent to each expert to the current counts, if any are being taken."""
-        loads = _loads.get()
-        if loads is None:  # an evaluation, or activations that are recomputed
-            return
-        bias = router.get_parameter(self.bias)
         experts = self.chosen(output).flatten()
         if experts.is_floating_point() or experts.dtype is torch.bool:
             raise ConfigError("chosen", str(experts.dtype), "return the indices of the chosen experts")
-        experts = experts.long()
-        load = loads.setdefault(bias, experts.new_zeros(len(bias)))
-        counts = torch.ones_like(experts)
-        if (mask := COUNTED_TOKENS.get()) is not None and len(counts) % mask.numel() == 0:
-            counts.view(mask.numel(), -1).mul_(mask.reshape(-1, 1) != 0)  # padding counts as 0
-        load.index_add_(0, experts, counts)  # bincount would wait for a device
+        COUNT_CHOICES(experts.long(), getattr(router, self.bias))
+
+
+def _count_choices(experts: torch.Tensor, bias: torch.Tensor) -> None:
+    """Add the tokens that the router with this `bias` has sent to each expert to the counts, if any are being taken."""
+    loads = _loads.get()
+    if loads is None:  # an evaluation, or activations that are recomputed
+        return
+    assert isinstance(bias, nn.Parameter), "compiled code must pass on the bias itself"
+    load = loads.setdefault(bias, experts.new_zeros(len(bias)))
+    counts = torch.ones_like(experts)
+    if (mask := COUNTED_TOKENS.get()) is not None and len(counts) % mask.numel() == 0:
+        counts.view(mask.numel(), -1).mul_(mask.reshape(-1, 1) != 0)  # padding counts as 0
+    load.index_add_(0, experts, counts)  # bincount would wait for a device
+
+
+COUNT_CHOICES = Ordered(_count_choices)
+"""As an operator, so that compiled code is the same whether or not it counts, and with any padding."""
 
 
 def biases_of(layer: nn.Module) -> dict[nn.Parameter, float]:

@@ -109,9 +109,26 @@ def splittable_forward(layer: nn.Linear, forward: Callable[..., torch.Tensor], i
 
 
 def product_with(layer: nn.Linear, _forward: object, inputs: torch.Tensor) -> torch.Tensor:
-    """Compute a linear layer without its bias, so that its weight's gradient can be postponed."""
+    """Compute a plain linear layer without its bias, so that its weight's gradient can be postponed."""
     weight = layer.weight
-    return _apply(inputs, weight, None) if weight.is_leaf else functional.linear(inputs, weight)
+    if torch.compiler.is_dynamo_compiling() or not weight.is_leaf:
+        return functional.linear(inputs, weight)
+    return _apply(inputs, weight, None)
+
+
+def is_plain(module: nn.Module) -> bool:
+    """Return whether a module computes as `nn.Linear` does, with a stored weight, and at most this file's wrappers."""
+    wrapper = vars(module).get("forward")
+    is_wrapped = wrapper is not None and getattr(wrapper, "func", None) not in (splittable_forward, product_with)
+    return type(module) is nn.Linear and not is_wrapped and "weight" not in vars(module)
+
+
+def weight_gradient(weight: torch.Tensor, inputs: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor | None:
+    """Return a linear weight's gradient, from two matrices; within this module's `backward`, defer it instead."""
+    if _active_deferred is None:
+        return gradient.t() @ inputs
+    _active_deferred.put((weight, None, inputs, gradient))
+    return None
 
 
 def _compute_product(

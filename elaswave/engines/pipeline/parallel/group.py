@@ -1,57 +1,110 @@
 """The collectives (*exchanges*) of tensor and expert parallelism within a group of workers; see `base.degrees`.
 
-Sums and rows are in order of rank. All exchanges are batches of sends and receives, so no backend adds anything.
+Rows are in order of rank, and a sum adds the ranks' parts in an order that only their ranks decide. All exchanges are
+batches of sends and receives, so no backend adds anything.
 
 The backward pass of each exchange is its transpose, and the ranks that share a micro-batch each begin with an equal
 share of the loss's gradient. So whatever they have alike, be it an activation or a norm's weight, each has a part of
 its gradient, and the step's sums add the parts. A layer whose forward pass is right then has the right gradients.
+
+Compiled code has exchanges as operators, which find their group by its `handle`. So the code is the same with and
+without communication, and for all ranks whose shapes are equal.
 """
 
+from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from functools import partial, reduce
-from typing import Any, NoReturn
+from itertools import count
+from typing import Any, NoReturn, Self
+from weakref import WeakValueDictionary
 
 import torch
-from torch.nn import functional
+from torch import Tensor
 
 from elaswave.base.degrees import NO_GROUPS, Degrees
 from elaswave.communicator.spans import Messages
+from elaswave.engines.pipeline.layers.operators import Ordered
 from elaswave.state.weight_shards import part_of
 
-Move = Callable[[torch.Tensor], torch.Tensor]
+Move = Callable[[Tensor], Tensor]
+Wait = Callable[[], None]
+Shift = Callable[[Messages, Messages], Wait | None]
+"""Sends and receives, as `Group.shift` does. If it only begins that, it returns what makes the current stream wait."""
+
+OVERLAP_ELEMENTS = 1 << 22  # a smaller exchange takes a GPU less time than the launches that would hide it
+
+_groups = WeakValueDictionary[int, "ModelParallelGroup"]()
+_handles = count()
 
 
 class Collective(torch.autograd.Function):
     """Applies one function to a tensor, and another to its gradient."""
 
     @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, there: Move, back: Move) -> torch.Tensor:
+    def forward(ctx: Any, x: Tensor, there: Move, back: Move) -> Tensor:
         ctx.back = back
         return there(x)
 
     @staticmethod
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:  # type: ignore[override]
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:  # type: ignore[override]
         return ctx.back(gradient), None, None
 
 
+class Exchanges:
+    """A context for exchanges that run in their order, beside the products that are launched meanwhile.
+
+    At its end, also by an error, the current stream waits for all of them, so no memory is reused too soon.
+    """
+
+    def __init__(self, shift: Shift | None) -> None:
+        self._shift = shift
+        self._waits = deque[Wait | None]()
+
+    def begin(self, sends: Messages, receives: Messages) -> None:
+        """Begin to send and receive contiguous tensors that take no gradient."""
+        if self._shift is None:  # there is no communication, as within `alone`: zeros stand in
+            for _, tensor in receives:
+                tensor.zero_()
+        self._waits.append(None if self._shift is None else self._shift(sends, receives))
+
+    def await_next(self) -> None:
+        """Order what follows after the oldest exchange that has not been awaited."""
+        if wait := self._waits.popleft():
+            wait()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if waits := [*filter(None, self._waits)]:
+            waits[-1]()
+
+
 class ModelParallelGroup:
-    """This worker's rank in its group of `size`, and its exchanges with the others. They may raise PeerLost."""
+    """This worker's rank in its group of `size`, and its exchanges with the others. They may raise PeerLost.
+
+    Attributes:
+        handle: stands for the group in operators; as a tensor it is an input of compiled code, and no part of it.
+        overlap_elements: exchanges of so many elements run in pieces, behind the products next to them.
+    """
 
     def __init__(
         self,
         degrees: Degrees = NO_GROUPS,
         rank: int = 0,
-        shift: Callable[[Messages, Messages], None] | None = None,
+        shift: Shift | None = None,
         interrupt: Callable[[Exception], NoReturn] | None = None,
     ) -> None:
-        """`shift` sends and receives, as `Group.shift` does; `interrupt` ends the attempt on all workers of the job."""
+        """`interrupt` ends the attempt on all workers of the job."""
         self.degrees = degrees
         self.tensor = degrees.tensor
         self.size = degrees.group_size
         self.rank = rank
+        self.overlap_elements = OVERLAP_ELEMENTS
         self._shift = shift
         self._interrupt = interrupt
+        _groups[number := next(_handles)] = self
+        self.handle = torch.tensor([number], device="cpu")
 
     @property
     def counts_samples(self) -> bool:
@@ -68,118 +121,107 @@ class ModelParallelGroup:
         finally:
             self._shift = shift
 
+    def exchanges(self) -> Exchanges:
+        return Exchanges(self._shift)
+
+    def exchange(self, peers: range, outgoing: Sequence[Tensor], outputs: Sequence[Tensor]) -> None:
+        """Run an all-to-all among `peers`, which include this rank: send `outgoing[i]`, receive into `outputs[i]`."""
+        sends = {peer: tensor.detach().contiguous() for peer, tensor in zip(peers, outgoing, strict=True)}
+        kept = sends.pop(self.rank)
+        receives = {
+            peer: output if output.is_contiguous() else output.new_empty(output.shape)
+            for peer, output in zip(peers, outputs, strict=True)
+            if peer in sends
+        }
+        with self.exchanges() as exchanges:
+            exchanges.begin([*sends.items()], [*receives.items()])
+            if (own := outputs[peers.index(self.rank)]) is not outgoing[peers.index(self.rank)]:
+                own.copy_(kept)
+        for peer, output in zip(peers, outputs, strict=True):
+            if receives.get(peer, output) is not output:
+                output.copy_(receives[peer])
+
+    def read_counts(self, table: Tensor) -> Tensor:
+        """Copy all ranks' counts to the host, which waits for them; `table` is (ranks, 2, experts).
+
+        An aborted exchange leaves garbage, which must not become sizes, so each count comes with its bitwise NOT.
+        """
+        counts, complements = torch.empty_like(table, device="cpu").copy_(table).unbind(1)
+        if self._shift and self._interrupt and not torch.equal(counts, ~complements):  # within `alone`, zeros arrive
+            self._interrupt(RuntimeError("the counts of a group's tokens have arrived damaged"))
+        return counts.clone(memory_format=torch.contiguous_format)
+
     # -- among the ranks that share a micro-batch --------------------------------------------------------------
 
     def own_range(self, length: int) -> range:
         return part_of(length, self.tensor, self.rank % self.tensor)
 
-    def own_part(self, x: torch.Tensor, dim: int) -> torch.Tensor:
+    def own_length(self, length: int) -> int:
+        """Return the length of `own_range`; compiled code then depends on the rank only if the parts are unequal."""
+        return len(self.own_range(length)) if length % self.tensor else length // self.tensor
+
+    def own_part(self, x: Tensor, dim: int) -> Tensor:
         entries = self.own_range(x.shape[dim])
         return x.narrow(dim, entries.start, len(entries))
 
-    def share_of(self, loss: torch.Tensor) -> torch.Tensor:
+    def share_of(self, loss: Tensor) -> Tensor:
         """Return the loss unchanged, but divide its gradient by the number of tensor-parallel ranks."""
-        return Collective.apply(loss, torch.Tensor.detach, lambda gradient: gradient / self.tensor)
+        return Collective.apply(loss, Tensor.detach, lambda gradient: gradient / self.tensor)
 
-    def all_gather(self, part: torch.Tensor, dim: int, length: int) -> torch.Tensor:
+    def all_gather(self, part: Tensor, dim: int, length: int) -> Tensor:
         """Join the ranks' parts along a dimension, which then has this `length`."""
-        return Collective.apply(part, partial(self._all_gather, dim, length), partial(self._reduce_scatter, dim))
+        return ALL_GATHER(self.handle, part, dim % part.dim(), length)
 
-    def reduce_scatter(self, x: torch.Tensor, dim: int) -> torch.Tensor:
+    def reduce_scatter(self, x: Tensor, dim: int) -> Tensor:
         """Return this rank's part, along a dimension, of the sum over the ranks."""
-        return Collective.apply(x, partial(self._reduce_scatter, dim), partial(self._all_gather, dim, x.shape[dim]))
+        return REDUCE_SCATTER(self.handle, x, dim % x.dim(), self.own_length(x.shape[dim]))
 
-    def all_reduce(self, x: torch.Tensor) -> torch.Tensor:
+    def all_reduce(self, x: Tensor) -> Tensor:
         return self.all_gather(self.reduce_scatter(x.flatten(), 0), 0, x.numel()).view_as(x)
 
-    def _all_gather(self, dim: int, length: int, part: torch.Tensor) -> torch.Tensor:
-        whole = part.new_empty(*part.shape[:dim], length, *part.shape[dim:][1:])
-        peers = self.degrees.tensor_group(self.rank)
-        self._exchange(peers, [part.contiguous()] * self.tensor, whole.tensor_split(self.tensor, dim))
-        return whole
 
-    def _reduce_scatter(self, dim: int, x: torch.Tensor) -> torch.Tensor:
-        peers = self.degrees.tensor_group(self.rank)
-        parts = [part.contiguous() for part in x.tensor_split(self.tensor, dim)]
-        kept = parts[self.rank % self.tensor]
-        first, *others = addends = [kept if peer == self.rank else torch.empty_like(kept) for peer in peers]
-        self._exchange(peers, parts, addends)
-        return reduce(torch.add, others, first.float() if len(others) > 1 else first).to(x.dtype)  # rounded once
+def group_of(handle: Tensor) -> ModelParallelGroup:
+    return _groups[int(handle)]
 
-    def _exchange(self, peers: range, outgoing: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]) -> None:
-        """Run an all-to-all among `peers`, which include this rank: send `outgoing[i]`, receive into `outputs[i]`."""
-        sends = {peer: tensor.contiguous() for peer, tensor in zip(peers, outgoing, strict=True)}
-        kept = sends.pop(self.rank)
-        receives = {peer: output.contiguous() for peer, output in zip(peers, outputs, strict=True) if peer in sends}
-        if self._shift is None:  # there is no communication, as within `alone`: zeros stand in
-            receives = {peer: torch.zeros_like(output) for peer, output in receives.items()}
-        else:
-            self._shift([(peer, tensor.detach()) for peer, tensor in sends.items()], [*receives.items()])
-        for peer, output in zip(peers, outputs, strict=True):
-            if (arrived := receives.get(peer, kept)) is not output:  # this rank's own part, or a separate buffer
-                output.copy_(arrived)
 
-    # -- among all ranks ---------------------------------------------------------------------------------------
+def _resized(_handle: Tensor, x: Tensor, dim: int, length: int) -> Tensor:
+    """Return an empty tensor like `x`, but with another `length` along a dimension."""
+    return x.new_empty(*x.shape[:dim], length, *x.shape[dim + 1 :])
 
-    def through_experts(
-        self,
-        own_experts: Callable[..., torch.Tensor],
-        num_experts: int,
-        hidden: torch.Tensor,
-        chosen: torch.Tensor,
-        weights: torch.Tensor,
-    ) -> torch.Tensor:
-        """Compute a module of experts (https://arxiv.org/abs/2006.16668): tokens travel to their experts and back.
 
-        `hidden` is (tokens, width), and the others are (tokens, choices), as in transformers.
-        """
-        # 1. Sort the rows by expert, and tell all ranks how many there are.
-        choices = chosen.flatten()
-        order = choices.argsort(stable=True)
-        tokens = order // chosen.shape[1]
-        inverse = order.argsort()
-        own_counts = (choices[:, None] == torch.arange(num_experts, device=choices.device)).sum(0)
-        table = own_counts.new_zeros(self.size, 2, num_experts)  # each rank's counts, and their complements
-        self._exchange(range(self.size), [torch.stack([own_counts, ~own_counts])] * self.size, table.unbind())
-        arriving = table[:, 0].tensor_split(self.size, 1)[self.rank]  # by rank and own expert
-        sent, received = self._read_sizes(table)
+def _all_gather(handle: Tensor, part: Tensor, dim: int, length: int) -> Tensor:
+    group = group_of(handle)
+    whole = _resized(handle, part, dim, length)
+    peers = group.degrees.tensor_group(group.rank)
+    group.exchange(peers, [part.contiguous()] * group.tensor, whole.tensor_split(group.tensor, dim))
+    return whole
 
-        def dispatch(rows: torch.Tensor, index: torch.Tensor = order) -> torch.Tensor:
-            return self._all_to_all(sent, received, rows[index])
 
-        def combine(rows: torch.Tensor) -> torch.Tensor:
-            return self._all_to_all(received, sent, rows)[inverse]
+def _reduce_scatter(handle: Tensor, x: Tensor, dim: int, length: int) -> Tensor:
+    """Return this rank's part of the sum, which has this `length`. One kernel adds, in float32, and rounds once."""
+    group = group_of(handle)
+    peers = group.degrees.tensor_group(group.rank)
+    parts = x.tensor_split(group.tensor, dim)
+    own = parts[group.rank % group.tensor]
+    if group.tensor == 2:  # the own part needs no copy
+        total = _resized(handle, x, dim, length)
+        group.exchange(peers, parts, [own if peer == group.rank else total for peer in peers])
+        return total.add_(own)
+    addends = x.new_empty(group.tensor, *own.shape)
+    group.exchange(peers, parts, addends.unbind())
+    return addends.sum(0)
 
-        # 2. Move the rows. Autograd's gradient of an index is slower, and adds a token's rows in no fixed order.
-        rows = Collective.apply(
-            hidden, partial(dispatch, index=tokens), lambda x: combine(x).unflatten(0, chosen.shape).sum(1)
-        )
-        experts = torch.arange(arriving.numel(), device=rows.device) % arriving.shape[1]
-        experts = experts.repeat_interleave(arriving.flatten(), output_size=len(rows))[:, None]
-        is_idle = not len(rows)
-        if is_idle:  # a row of zeros keeps this rank in the backward pass, where the others wait for it
-            rows, experts = (functional.pad(x, (0, 0, 0, 1)) for x in (rows, experts))
-        results = own_experts(rows, experts, rows.new_ones(len(rows), 1))
-        returned = Collective.apply(results[:0] if is_idle else results, combine, dispatch)
-        return (returned.unflatten(0, chosen.shape) * weights[..., None]).sum(1).to(hidden.dtype)
 
-    def _read_sizes(self, table: torch.Tensor) -> tuple[list[int], list[int]]:
-        """Return the all-to-all's split sizes, (sent, received), from all ranks' token counts; this blocks the host.
+def _save_sizes(ctx: Any, inputs: tuple[Tensor, Tensor, int, int], output: Tensor) -> None:
+    ctx.handle, x, ctx.dim, _ = inputs
+    ctx.length = x.shape[ctx.dim]
 
-        An aborted exchange leaves garbage, which must not become sizes, so each count comes with its bitwise NOT.
-        """
-        rows = table.cpu().tolist()
-        is_damaged = any(complements != [~count for count in counts] for counts, complements in rows)
-        if is_damaged and self._shift and self._interrupt:  # without communication, zeros arrive, which is no damage
-            self._interrupt(RuntimeError("the counts of a group's tokens have arrived damaged"))
-        experts = [part_of(table.shape[-1], self.size, rank) for rank in range(self.size)]
-        own_counts, _ = rows[self.rank]
-        own_experts = experts[self.rank]
-        sent = [sum(own_counts[held.start : held.stop]) for held in experts]
-        return sent, [sum(counts[own_experts.start : own_experts.stop]) for counts, _ in rows]
 
-    def _all_to_all(self, sent: Sequence[int], received: Sequence[int], rows: torch.Tensor) -> torch.Tensor:
-        """Send so many consecutive rows to each rank, and return those of all ranks, in their order."""
-        arriving = rows.new_empty(sum(received), *rows.shape[1:])
-        self._exchange(range(self.size), rows.split(sent), arriving.split(received))
-        return arriving
+ALL_GATHER = Ordered(_all_gather, _resized)
+REDUCE_SCATTER = Ordered(_reduce_scatter, _resized)
+ALL_GATHER.set_backward(
+    _save_sizes, lambda ctx, x: (None, REDUCE_SCATTER(ctx.handle, x, ctx.dim, ctx.length), None, None)
+)
+REDUCE_SCATTER.set_backward(
+    _save_sizes, lambda ctx, x: (None, ALL_GATHER(ctx.handle, x, ctx.dim, ctx.length), None, None)
+)

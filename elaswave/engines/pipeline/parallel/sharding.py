@@ -2,10 +2,11 @@
 
 With sequence parallelism (https://arxiv.org/abs/2205.05198), a rank has a *sequence shard* of a micro-batch's tokens,
 as (1, tokens, width), for norms, residuals, dropouts and routers. Tokens are gathered for each module that has
-matrices, and its last product, which is a partial sum, is scattered again.
+matrices, and its last product, which is a partial sum, is scattered again. Plain linear modules next to a large
+exchange are computed together with it, which hides it; see `overlap`. All others compute by their own code.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import prod
 from typing import Any, NamedTuple
@@ -18,7 +19,7 @@ from elaswave.engines.pipeline.layers.dropout import KeyedDropout
 from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
 from elaswave.engines.pipeline.layers.spec import ShellLayer, keep_attributes
 from elaswave.engines.pipeline.layers.transforms import Wrappers
-from elaswave.engines.pipeline.parallel import vocabulary
+from elaswave.engines.pipeline.parallel import mixture, overlap, vocabulary
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup, Move
 from elaswave.engines.pipeline.parallel.plan import (
     COLUMNS,
@@ -82,6 +83,42 @@ class _BlockOnShard(nn.Module):
         return _map_hidden(lambda _: stand_in, output)
 
 
+class _EarlyProduct:
+    """The product of a column-parallel linear module, computed while the module around it gathered its tokens.
+
+    Attributes:
+        known: the gathered tokens and their product, while that module runs.
+    """
+
+    def __init__(self, linear: nn.Linear) -> None:
+        self.linear = linear
+        self.known: tuple[torch.Tensor, torch.Tensor] | None = None
+
+    def forward(self, forward: Forward, x: torch.Tensor) -> torch.Tensor:
+        """Return the known product if the module is called with the very tokens; otherwise compute one."""
+        if self.known is None or x is not self.known[0]:
+            return forward(x)
+        (_, product), self.known = self.known, None  # only once, as the caller may change it
+        return product if self.linear.bias is None else product + self.linear.bias
+
+
+def _plain_columns(module: nn.Module, styles: Mapping[nn.Module, str]) -> list[Any]:
+    """Return the plain column-parallel linear modules that may get a module's input unchanged: it, or its children."""
+    if any(getattr(part, "inplace", False) and isinstance(part, nn.Dropout) for part in module.children()):
+        return []  # only in training, where no trial would notice it
+    return [part for part in (module, *module.children()) if styles[part] in COLUMNS and split_backward.is_plain(part)]
+
+
+def _without_bias(linear: nn.Linear, forward: Forward, x: torch.Tensor) -> torch.Tensor:
+    """Call a converted linear module's own code, which meanwhile finds no bias."""
+    table = linear._parameters if "bias" in linear._parameters else linear._buffers
+    bias, table["bias"] = table["bias"], None
+    try:
+        return forward(x)
+    finally:
+        table["bias"] = bias  # type: ignore[unsupported-operation]
+
+
 class LayerSharder:
     """Shards one copy of a layer, and wraps its modules' `forward` with the collectives that they need."""
 
@@ -109,7 +146,10 @@ class LayerSharder:
         for module, style in self._styles_in(layer).items():
             if style in (*ROWS, SPLIT_INPUT):
                 linear = self._linear_in(module, style)
-                yield linear, partial(split_backward.product_with, linear)
+                if split_backward.is_plain(linear):
+                    yield linear, partial(split_backward.product_with, linear)
+                elif linear.bias is not None:
+                    yield linear, partial(_without_bias, linear)
 
     def shard(self, layer: nn.Module) -> Wrappers:
         """Replace a layer's weights by copies of this rank's shards, and yield the wrappers with its collectives.
@@ -148,7 +188,8 @@ class LayerSharder:
         """Yield the wrapper with the collective for a module's `style`. Its weights must not be sharded yet."""
         group = self._group
         if style in (*ROWS, SPLIT_INPUT):
-            yield module, partial(self._row_parallel, self._linear_in(module, style), style == SPLIT_INPUT)
+            linear = self._linear_in(module, style)
+            yield module, partial(self._row_parallel, linear, split_backward.is_plain(module), style == SPLIT_INPUT)
         elif style == GATHERED:
             # A head that keeps its own logits gathers only in evaluations, and then after the whole layer.
             yield layer if self._borders.gives_own_logits else module, partial(self._gather_columns, len(module.weight))
@@ -160,7 +201,7 @@ class LayerSharder:
             if "num_experts" not in vars(module):
                 why = "its module of experts lacks the attribute num_experts; if it has an adapter, leave that out"
                 raise ConfigError("model", f"layer {self._name}", why)
-            yield module, partial(self._through_experts, module.num_experts)
+            yield module, partial(self._through_experts, module, mixture.has_plain_experts(module), module.num_experts)
             module.num_experts = len(part_of(module.num_experts, group.size, group.rank))
         elif isinstance(module, KeyedDropout) and self._is_sequence_parallel:
             yield module, partial(self._through_dropout, module)
@@ -180,7 +221,9 @@ class LayerSharder:
             if EXPERTS in inside or isinstance(child, nn.ModuleList | nn.ModuleDict):
                 yield from self._gathers_for_children(child, styles, is_mixture=is_mixture or EXPERTS in inside)
             elif inside & MATRICES or ([*child.children()] and not is_mixture):
-                yield child, partial(self._on_all_tokens, style not in COLUMNS)  # a colwise output keeps all tokens
+                early = [*map(_EarlyProduct, _plain_columns(child, styles))]
+                yield from ((product.linear, product.forward) for product in early)
+                yield child, partial(self._on_all_tokens, early, style not in COLUMNS)  # colwise keeps all tokens
 
     # -- sequence shards -------------------------------------------------------------------------------------------
 
@@ -199,11 +242,35 @@ class LayerSharder:
         shape = self._full_shape()
         return self._group.all_gather(sequence_shard.flatten(0, -2), 0, prod(shape)).view(*shape, -1)
 
+    def _overlaps(self, elements: int, x: torch.Tensor, weight: torch.Tensor) -> bool:
+        """Return whether an exchange of so many elements is to run behind a product of `x`; all ranks say the same."""
+        is_large = elements >= self._group.overlap_elements
+        return is_large and x.dtype is weight.dtype and not torch.is_autocast_enabled(x.device.type)
+
+    def _whole_with_products(self, sequence_shard: torch.Tensor, early: Sequence[_EarlyProduct]) -> torch.Tensor:
+        """All-gather the sequence shards; if they are large, compute the `early` products of that width meanwhile."""
+        shape, width = self._full_shape(), sequence_shard.shape[-1]
+        early = [
+            product
+            for product in early
+            if product.linear.in_features == width
+            and self._overlaps(prod(shape) * width, sequence_shard, product.linear.weight)
+        ]
+        if not early:
+            return self._whole_of(sequence_shard)
+        weights = [product.linear.weight for product in early]
+        results = overlap.gather_linears(self._group, sequence_shard.flatten(0, -2), weights, prod(shape))
+        whole, *products = (result.view(*shape, result.shape[-1]) for result in results)
+        for product, values in zip(early, products, strict=True):
+            product.known = whole, values
+        return whole
+
     def _scatter_sequence(self, value: Any) -> Any:
         """Keep this rank's sequence shard of the hidden states and routers' logits, and record the full shape."""
         self._shape = tuple(_hidden_states(value).shape[:-1])
         value = self._with_routers(partial(self._group.own_part, dim=1), value)
-        return _map_hidden(lambda x: self._shard_of(x).clone(), value)  # a view would keep all tokens alive
+        # A view would keep all tokens alive, and its strides would give the next block compiled code of its own.
+        return _map_hidden(lambda x: self._shard_of(x).clone(memory_format=torch.contiguous_format), value)
 
     def _gather_sequence(self, value: Any) -> Any:
         gather = partial(self._group.all_gather, dim=1, length=prod(self._full_shape()))
@@ -238,13 +305,20 @@ class LayerSharder:
         )
         return _map_hidden(lambda _: block.sequence_shards.pop(), output)
 
-    def _on_all_tokens(self, gives_shard: bool, forward: Forward, /, *arguments: Any, **named: Any) -> Any:
+    def _on_all_tokens(
+        self, early: Sequence[_EarlyProduct], gives_shard: bool, forward: Forward, /, *arguments: Any, **named: Any
+    ) -> Any:
         """Call a module with all tokens in place of the sequence shard that is its first argument."""
         sequence_shard = (*arguments, *named.values())[0]
-        if arguments:
-            output = forward(self._whole_of(sequence_shard), *arguments[1:], **named)
-        else:
-            output = forward(**named | {next(iter(named)): self._whole_of(sequence_shard)})
+        whole = self._whole_with_products(sequence_shard, early)
+        try:
+            if arguments:
+                output = forward(whole, *arguments[1:], **named)
+            else:
+                output = forward(**named | {next(iter(named)): whole})
+        finally:
+            for product in early:
+                product.known = None
 
         def as_given(x: torch.Tensor) -> torch.Tensor:
             is_whole = x.shape[:-1] == self._shape  # unless a product by rows has scattered it
@@ -252,13 +326,19 @@ class LayerSharder:
 
         return _map_hidden(as_given, output) if gives_shard else output
 
-    def _row_parallel(self, linear: nn.Linear, splits_input: bool, forward: Forward, x: torch.Tensor) -> torch.Tensor:
+    def _row_parallel(
+        self, linear: nn.Linear, is_plain: bool, splits_input: bool, forward: Forward, x: torch.Tensor
+    ) -> torch.Tensor:
         """Compute a row-parallel linear layer: sum the ranks' partial outputs, then add the bias once."""
         group = self._group
-        part = forward(group.own_part(x, -1) if splits_input else x)
-        total = (
-            group.reduce_scatter(part.flatten(0, -2), 0)[None] if self._is_sequence_parallel else group.all_reduce(part)
-        )
+        x = group.own_part(x, -1) if splits_input else x
+        tokens = prod(x.shape[:-1])
+        if is_plain and self._overlaps(tokens * linear.out_features, x, linear.weight):
+            rows = overlap.linear_scatter(group, x.reshape(tokens, x.shape[-1]), linear.weight)
+        else:
+            part = forward(x)
+            rows = group.reduce_scatter(part.reshape(tokens, part.shape[-1]), 0)
+        total = rows[None] if self._is_sequence_parallel else group.all_gather(rows, 0, tokens).view(*x.shape[:-1], -1)
         return total if linear.bias is None else total + linear.bias
 
     def _gather_columns(self, length: int, forward: Forward, x: Any) -> Any:
@@ -267,19 +347,23 @@ class LayerSharder:
             return forward(x)
         return _map_hidden(partial(self._group.all_gather, dim=-1, length=length), forward(x))
 
-    def _through_experts(self, num_experts: int, forward: Forward, *arguments: Any, **named: Any) -> torch.Tensor:
+    def _through_experts(
+        self, module: nn.Module, is_plain: bool, num_experts: int, forward: Forward, /, *arguments: Any, **named: Any
+    ) -> torch.Tensor:
         """Run the experts. Where tensor-parallel ranks have the same tokens, each dispatches only its part."""
         group = self._group
         given = (*arguments, *named.values())
+        compute = partial(mixture.through_experts, group, module, None if is_plain else forward, num_experts)
         if self._is_sequence_parallel or group.tensor == 1:
-            return group.through_experts(forward, num_experts, *given)
-        part = group.through_experts(forward, num_experts, *(group.own_part(x, 0) for x in given))
-        return group.all_gather(part, 0, len(given[0]))
+            return compute(*given)
+        return group.all_gather(compute(*(group.own_part(x, 0) for x in given)), 0, len(given[0]))
 
     def _through_dropout(self, dropout: KeyedDropout, forward: Forward, x: torch.Tensor) -> torch.Tensor:
         """Apply dropout to a sequence shard with its slice of the mask that a single worker would draw."""
+        if dropout.is_compiled:  # torch's own dropout, whose seed is another on each rank
+            return forward(x)
         shape = self._full_shape()
-        is_shard = x.shape[:-1].numel() == len(self._group.own_range(prod(shape)))
+        is_shard = x.shape[:-1].numel() == self._group.own_length(prod(shape))
         if not (is_shard and dropout.training and dropout.p and dropout.streams):
             return forward(x)
         kept = self._shard_of(forward(x.new_ones(()).expand(*shape, x.shape[-1]))) != 0
