@@ -100,7 +100,7 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     _make_up_headers(setup, header, told)
     _record_messages()
     rows = setup.tokens // setup.batches * SHAPES[setup.model].active_experts
-    _wrap(ModelParallelGroup, "_read_sizes", _share_evenly, rows)
+    _wrap(ModelParallelGroup, "read_counts", _share_evenly, rows)
     return told
 
 
@@ -112,10 +112,10 @@ def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) ->
 
 
 def _share_evenly(group: ModelParallelGroup, original: Callable[..., Any], rows: int, table: torch.Tensor) -> Any:
-    """Record the read of a group's counts, and return the sizes for perfectly balanced routers of so many rows each."""
+    """Record the read of a group's counts, and return those of perfectly balanced routers with so many rows each."""
     with group.alone():  # the recorded device has only zeros
-        sizes = original(group, table)
-    return ([rows // group.size] * group.size,) * 2 if table.is_meta else sizes
+        counts = original(group, table)
+    return counts.fill_(rows // table.shape[-1]) if table.is_meta else counts
 
 
 def _digest_on_host(values: torch.Tensor, *_: object) -> int:
