@@ -42,6 +42,11 @@ class WeightShard(NamedTuple):
         return name + MARK + ",".join(map(str, self))
 
 
+def shard_in(whole: Tensor, part: WeightShard | None) -> Tensor:
+    """Return a view of a weight shard's elements; of all, if `part` is None."""
+    return whole if part is None else part.view_in(whole)
+
+
 def parse(name: str) -> tuple[str, WeightShard | None]:
     """Return the name of the whole parameter, and which weight shard of it `name` means; None if all of it."""
     whole, mark, numbers = name.rpartition(MARK)

@@ -17,6 +17,7 @@ from torch import nn
 from elaswave.base.degrees import Degrees
 from elaswave.config import Parallelism
 from elaswave.errors import ConfigError
+from elaswave.state.weight_shards import WeightShard
 
 NEEDS_VALUES: ContextVar[bool] = ContextVar("needs_values", default=True)
 """False while a layer is built whose parameters will be overwritten, so that no file need be read for them."""
@@ -191,6 +192,7 @@ class PipelineModel(ABC):
         can_adopt_ties: the model needs `adopt_ties` in a resumed run.
         first_weights: None unless a config names them.
         untrained: tells the user what the model's files declare, and it doesn't train; empty if there is nothing.
+        experts_per_token: how many of the matrices in a stack of experts multiply a token; 0 if there is no mixture.
     """
 
     loss_sum: Any = None
@@ -198,6 +200,7 @@ class PipelineModel(ABC):
     can_adopt_ties = False
     first_weights: FirstWeights | None = None
     untrained = ""
+    experts_per_token = 0
 
     @abstractmethod
     def layers(self) -> Sequence[nn.Module | LayerSpec | ScriptLayer]:
@@ -207,6 +210,10 @@ class PipelineModel(ABC):
     def architecture(self) -> PipelineModel:
         """The model that tells head, attention and parallel plan: this one, unless it only wraps another."""
         return self
+
+    def read_weights(self, parts: Mapping[str, WeightShard | None]) -> Mapping[str, torch.Tensor] | None:
+        """Return the first values of these weights or weight shards from files; None if only a build gives them."""
+        return None
 
     def attention_modules(self, layer: nn.Module) -> list[nn.Module]:
         """Return the modules of a layer that compute attention."""

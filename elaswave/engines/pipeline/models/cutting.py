@@ -15,7 +15,7 @@ import copy
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from math import prod
 from typing import Any
 
@@ -42,6 +42,7 @@ from elaswave.engines.pipeline.layers.spec import (
 )
 from elaswave.engines.pipeline.models import plain_batches
 from elaswave.engines.pipeline.models.activations import Activations
+from elaswave.engines.pipeline.models.active_experts import active_experts
 from elaswave.engines.pipeline.models.head import ROUTER_LOSS, through_head, zero_loss
 from elaswave.engines.pipeline.models.internals import MODELS_INTERNALS
 from elaswave.engines.pipeline.parallel.plan import (
@@ -121,6 +122,10 @@ class CutLM(PipelineModel):
     @property
     def head_name(self) -> str:  # type: ignore[bad-override]
         return self.parts.head
+
+    @cached_property
+    def experts_per_token(self) -> int:  # type: ignore[bad-override]
+        return active_experts(self.whole_model)
 
     def attention_modules(self, layer: nn.Module) -> list[nn.Module]:
         """Return the modules of a layer from which transformers would record the weights of attention."""
