@@ -85,7 +85,11 @@ class _BlockOnShard(nn.Module):
 class LayerSharder:
     """Shards one copy of a layer, and wraps its modules' `forward` with the collectives that they need."""
 
-    def __init__(self, name: str, plan: ParallelPlan, group: ModelParallelGroup, borders: Borders) -> None:
+    def __init__(
+        self, name: str, plan: ParallelPlan, group: ModelParallelGroup, borders: Borders, *, has_values: bool = True
+    ) -> None:
+        """Prepare to shard the layer `name`; without `has_values`, its parameters are filled later, and not copied."""
+        self._has_values = has_values
         self._name = name
         self._plan = plan
         self._group = group
@@ -139,7 +143,10 @@ class LayerSharder:
             for key, whole in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
                 values = whole.detach()
                 if part := self._plan.shard_of(f"{path}.{key}", whole.shape, self._group.degrees, self._group.rank):
-                    values = part.view_in(values).reshape(part.shape_of(whole.shape)).clone()
+                    values = values.new_empty(part.shape_of(whole.shape))
+                    if self._has_values or key in module._buffers:
+                        shard = part.view_in(whole.detach())
+                        values.view_as(shard).copy_(shard)
                 table = module._parameters if key in module._parameters else module._buffers
                 new = nn.Parameter(values, whole.requires_grad) if isinstance(whole, nn.Parameter) else values
                 table[key] = replaced.setdefault(whole, new)
