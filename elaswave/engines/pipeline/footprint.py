@@ -4,7 +4,6 @@ Built-in models have formulas, so that planning for them doesn't import torch. O
 """
 
 import resource
-from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -25,7 +24,7 @@ lazy from elaswave.engines.pipeline.models.huggingface import from_path
 lazy from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 lazy from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 lazy from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
-lazy from elaswave.engines.pipeline.tracing import traced_layers, unused_experts
+lazy from elaswave.engines.pipeline.tracing import traced_layers
 lazy from elaswave.state.zero.schema import discover_unfused
 lazy from elaswave.state.zero.wholes import discover_whole
 
@@ -49,12 +48,13 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
     """
     without_weights = cache(partial(_without_weights, config))
     profile = shape_of(config.model)
-    experts_per_token, unused = 0, Counter[int]()
+    experts_per_token, mixtures = 0, set[int]()
     if profile is None:  # no formula knows this model, so it is traced
         model = without_weights()
         profile = model.profile()
         layers = traced_layers(config, [model.skeleton(number) for number in range(model.num_layers)])
-        experts_per_token, unused = unused_experts(config, model.parameter_table)
+        if experts_per_token := model.model.architecture.experts_per_token:
+            mixtures = {weight.uses[0][0] for weight in model.parameter_table.parameters if len(weight.shape) == 3}
     elif config.model.name in ("gpt", "encoder"):
         layers = _transformer_layers(config)
     else:
@@ -65,7 +65,7 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
         layers=_with_loss(config, layers),
         state_bytes=state_bytes,
         update_rows=update_rows,
-        products=tuple(cost - min(profile.costs) - unused[layer] for layer, cost in enumerate(profile.costs)),
+        products=tuple(cost - min(profile.costs) for cost in profile.costs),
         experts_per_token=experts_per_token,
     )
 
@@ -77,7 +77,7 @@ def footprints_of(config: Config) -> Callable[[Degrees], Footprint]:
         for number, layer in enumerate(layers):
             part = LayerMemory(*(size // degrees.tensor for size in layer))
             gathered = min(layer.saved, GATHERED_INPUTS * layers[0].output) if whole.products[number] else 0
-            gradients = layer.gradients // degrees.group_size if unused[number] else part.gradients
+            gradients = layer.gradients // degrees.group_size if number in mixtures else part.gradients
             parts.append(
                 part._replace(saved=gathered + (layer.saved - gathered) // degrees.tensor, gradients=gradients)
             )

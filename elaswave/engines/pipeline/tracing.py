@@ -1,10 +1,8 @@
 """Count what layers save for their backward pass, by running them on tensors without memory."""
 
 import logging
-from collections import Counter
 from collections.abc import Sequence
 from itertools import chain
-from math import prod
 from typing import Any
 
 import torch
@@ -15,9 +13,7 @@ from torch.func import functional_call
 
 from elaswave.config import Config
 from elaswave.engines.pipeline.layers.modules import tensors_in
-from elaswave.engines.pipeline.models.huggingface import read_config
 from elaswave.engines.pipeline.planner.memory import LayerMemory
-from elaswave.state.zero.parameter_table import ParameterTable
 
 
 def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemory]:
@@ -45,17 +41,6 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
     finally:
         log.removeFilter(silence)
     return traced
-
-
-def unused_experts(config: Config, table: ParameterTable) -> tuple[int, Counter[int]]:
-    """Return an MoE model's experts per token, and by layer the number of expert weights that a token skips."""
-    text_config = read_config(config.model).get_text_config() if config.model.name == "transformers" else None
-    experts_per_token = getattr(text_config, "num_experts_per_tok", None) or 0
-    unused = Counter[int]()
-    for weight in table.parameters:
-        if experts_per_token and len(weight.shape) == 3:  # transformers stacks the matrices of all experts
-            unused[weight.uses[0][0]] += (weight.shape[0] - experts_per_token) * prod(weight.shape[1:])
-    return experts_per_token, unused
 
 
 def _sized_by_weights(layer: nn.Module, dtype: torch.dtype, *, is_split: bool) -> LayerMemory:

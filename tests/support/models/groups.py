@@ -192,9 +192,9 @@ def _assert_last_experts_of_one_worker(model: CausalLM) -> None:
     last = sharded.parameter_table.parameters[-1]
     if last.part is not None:  # some kinds have no experts by default
         unit = last.uses[0][0]
-        weights = zip(whole.parameter_table.of_unit(unit), whole.initial_weights(unit), strict=True)
+        weights = zip(whole.parameter_table.of_unit(unit), whole.initial_weights(unit)[unit], strict=True)
         expected = {weight.name: values for weight, values in weights}
         for weight, values in zip(
-            sharded.parameter_table.of_unit(last.unit), sharded.initial_weights(last.unit), strict=True
+            sharded.parameter_table.of_unit(last.unit), sharded.initial_weights(last.unit)[last.unit], strict=True
         ):
-            assert torch.equal(values, weight.part.view_in(expected[weight.name])), weight.name
+            assert torch.equal(values.flatten(), weight.part.view_in(expected[weight.name]).flatten()), weight.name

@@ -2,8 +2,9 @@
 
 import contextlib
 import hashlib
-from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import torch
@@ -39,6 +40,7 @@ from elaswave.engines.pipeline.layers.spec import (
 )
 from elaswave.engines.pipeline.layers.transforms import Sharder
 from elaswave.errors import ConfigError
+from elaswave.state.weight_shards import shard_in
 from elaswave.state.zero.parameter_table import ParameterTable, ParameterUse, make_parameter_table
 lazy from elaswave.engines.pipeline.layers.copying import copy_of
 
@@ -106,8 +108,9 @@ class Layers:
         self.generator_keys = tuple(map(first_keys, skeletons))
         self._has_hooked_specs = has_gradient_hooks(x for n, x in enumerate(skeletons) if n not in script_layers)
         self.structure = structure_digest(skeletons)
+        multiplied = partial(_elements_multiplied, self.model.architecture.experts_per_token)
         self._matrix_elements = tuple(
-            sum(map(_elements_multiplied, self.script_modules.originals.get(number, [skeleton])))
+            sum(map(multiplied, self.script_modules.originals.get(number, [skeleton])))
             for number, skeleton in enumerate(skeletons)
         )
         uses = [self._parameter_uses(number, skeleton) for number, skeleton in enumerate(skeletons)]
@@ -281,13 +284,16 @@ class Layers:
 
         In float32, the copy of a script's module reuses its parameters, except tied ones that an earlier layer defines.
         """
-        return self.build_unfilled(number, reused_dtype=dtype)
+        return self.build_unfilled(number, dtype, reuses=True)
 
-    def build_unfilled(self, number: int, reused_dtype: torch.dtype | None = None) -> nn.Module:
-        """Build layer `number` without values for its weights, but with a script's own parameters of `reused_dtype`."""
+    def build_unfilled(self, number: int, dtype: torch.dtype, *, reuses: bool = False) -> nn.Module:
+        """Build layer `number` without values for its weights; it `reuses` a script's own parameters of `dtype`."""
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
-            return self.build_uninitialised(number)
+            module = self.build_uninitialised(number)
+            for parameter in {*module.parameters()} - {*marked(module, FLOAT32).values()}:
+                parameter.data = torch.empty_like(parameter, dtype=dtype)  # a cast would write all of its pages
+            return module
         self.script_modules.keep_initial()
         defining_uses = {
             self.parameter_table.parameters[index].uses[0] for _, index in self.parameter_table.of_layer(number)
@@ -295,7 +301,7 @@ class Layers:
         reused_ids = {
             id(parameter)
             for name, parameter in self._of_script(number).items()
-            if (number, name) in defining_uses and reused_dtype is parameter.dtype
+            if (number, name) in defining_uses and reuses and parameter.dtype is dtype
         }
         return self._copy_script_module(
             number,
@@ -308,25 +314,31 @@ class Layers:
 
     def initial_values(self, unit: int) -> torch.Tensor:
         """Return the initial weights of a unit, which is one layer or one tied weight, as a flat float32 tensor."""
-        return torch.cat([torch.empty(0, dtype=torch.float32), *map(torch.flatten, self.initial_weights(unit))])
+        weights = (weight.float().flatten() for weight in self.initial_weights(unit)[unit])
+        return torch.cat([torch.empty(0, dtype=torch.float32), *weights])
 
-    def initial_weights(self, unit: int) -> list[torch.Tensor]:
-        """Return the initial values of each parameter of a unit.
+    def initial_weights(self, unit: int, others: Iterable[int] = ()) -> dict[int, list[torch.Tensor]]:
+        """Return, by unit, the initial values of a unit's parameters, in their order but in any shape and dtype.
 
-        This builds the layer that defines them, unless the script has passed that layer as a module, or loaded its
-        weights.
+        They come from the script, or from the model's files. Otherwise the layer that defines them is built, and the
+        result also has those of its `others` units that this build has given values.
         """
-        parameters = self.parameter_table.of_unit(unit)
+        table, whole = self.parameter_table, self.whole
+        parameters = table.of_unit(unit)
         if not parameters:
-            return []
+            return {unit: []}
         number = parameters[0].uses[0][0]  # a use is (layer, name in it), and the first one defines the weight
+        units = [unit]
         if given := self._of_script(number):
             values = {name: self.script_modules.initial_values(parameter) for name, parameter in given.items()}
         elif loaded := self.script_modules.loaded_weights:
-            values = {name: loaded[index] for name, index in self.parameter_table.of_layer(number) if index in loaded}
+            values = {name: loaded[index] for name, index in whole.parameter_table.of_layer(number) if index in loaded}
+        elif stored := self.model.read_weights({parameter.name: parameter.part for parameter in parameters}):
+            return {unit: [stored[parameter.name] for parameter in parameters]}
         else:
-            values = {name: parameter.detach() for name, parameter in self._build_untied(number).named_parameters()}
-        return [values[parameter.uses[0][1]] for parameter in parameters]
+            values = {name: parameter.detach() for name, parameter in whole._build_untied(number).named_parameters()}
+            units += others
+        return {x: [shard_in(values[weight.uses[0][1]], weight.part) for weight in table.of_unit(x)] for x in units}
 
     def enter(self, rank: int) -> None:
         """Set this worker's rank in its model-parallel group, before it holds any layer; a no-op without groups."""
@@ -526,10 +538,15 @@ def _check_owned(model: object, layers: Sequence[nn.Module]) -> None:
         raise model_error(model, f"parameters {missing} belong to no layer of layers()")
 
 
-def _elements_multiplied(layer: nn.Module) -> int:
-    """Count the elements of a layer's weight matrices, without embeddings, as an estimate of its compute cost."""
+def _elements_multiplied(experts_per_token: int, layer: nn.Module) -> int:
+    """Count the elements of a layer's matrices that multiply a token, as an estimate of its compute cost."""
+
+    def elements(module: nn.Module, weight: torch.Tensor) -> int:
+        is_stack = experts_per_token and weight.dim() == 3 and not isinstance(module, nn.Conv1d)
+        return weight.shape[1:].numel() * min(experts_per_token, len(weight)) if is_stack else weight.numel()
+
     matrices = {
-        id(weight): weight.numel()
+        id(weight): elements(module, weight)
         for module in layer.modules()
         if not isinstance(module, nn.Embedding | nn.EmbeddingBag)
         for weight in (*module.parameters(recurse=False), *map(module.get_buffer, vars(module).get(FROZEN, ())))

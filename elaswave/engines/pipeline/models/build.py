@@ -25,6 +25,7 @@ from elaswave.engines.pipeline.losses.auxiliary import LossPart, WithAuxiliary
 from elaswave.engines.pipeline.models.gpt import GPT, Encoder
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.errors import ConfigError
+from elaswave.state.weight_shards import WeightShard, shard_in
 lazy from elaswave.engines.pipeline.models.huggingface import from_path
 lazy from elaswave.engines.pipeline.models.kept_files import weights_digest
 
@@ -130,6 +131,11 @@ class PretrainedModel(PipelineModel):
             for number, (spec, cost) in enumerate(zip(self._specs, costs, strict=True))
         ]
 
+    def read_weights(self, parts: Mapping[str, WeightShard | None]) -> Mapping[str, Tensor] | None:
+        if self._config.adapter_rank:
+            return None
+        return {name: shard_in(self._file.read(name), part) for name, part in parts.items()}
+
     def _build_with_weights(self, spec: LayerSpec) -> nn.Module:
         layer = spec.build()
         with torch.no_grad():
@@ -209,13 +215,14 @@ class WeightsFile:
         except (OSError, SafetensorError) as error:
             raise ConfigError("model.base", path, f"cannot be read: {error}") from error
 
-    def read(self, name: str, shape: Sequence[int]) -> torch.Tensor:
+    def read(self, name: str, shape: Sequence[int] | None = None) -> torch.Tensor:
+        """Return a view of a stored tensor in the mapped file; raise ConfigError if it lacks a given `shape`."""
         if name not in self.names:
             hint = "; export it with --state importance" if name.endswith(IMPORTANCE) else ""
             raise ConfigError("model.base", self._path, f"lacks {name}{hint}")
         with torch.device("cpu"), safe_open(self._path, "pt") as file:
             tensor = file.get_tensor(name)
-        if tensor.shape != torch.Size(shape):
+        if shape is not None and tensor.shape != torch.Size(shape):
             raise ConfigError("model.base", self._path, f"{name} is {tuple(tensor.shape)}, the model's {tuple(shape)}")
         return tensor
 

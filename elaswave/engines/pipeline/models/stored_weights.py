@@ -7,7 +7,7 @@ transformers converts them, as in `from_pretrained`, but gets only the tensors t
 import contextlib
 import copy
 import re
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,10 +24,10 @@ lazy from transformers.utils import logging
 
 from elaswave.base.grouping import grouped
 from elaswave.base.patches import Patch
-from elaswave.engines.pipeline.layers.spec import NEEDS_VALUES
 from elaswave.engines.pipeline.models import hub
+from elaswave.engines.pipeline.parallel.expert_shards import is_of_experts
 from elaswave.errors import ConfigError
-from elaswave.state.weight_shards import WeightShard, part_of
+from elaswave.state.weight_shards import WeightShard, part_of, shard_in
 
 WEIGHTS_INTERNALS = Patch(
     name="weights-internals",
@@ -102,37 +102,61 @@ class StoredWeights:
         model._adjust_missing_and_unexpected_keys(report)
         self._check(report)
         if buffers is None:
-            stored = self._values(dict(model.named_buffers()).keys() & self._stored_as.keys(), {})
+            stored = self.read(dict.fromkeys(dict(model.named_buffers()).keys() & self._stored_as.keys()))
             self.buffers = {name: value.clone() for name, value in stored.items()}
 
     def has_all(self, names: Iterable[str]) -> bool:
         return all(name in self._stored_as for name in names)
 
     def spare_initialization(self, model: nn.Module) -> None:
-        """Let transformers skip those modules of a copy of the model for which `fill` has all values."""
+        """Let transformers skip the modules of a copy whose weights will be filled, unless they compute buffers."""
         for path, module in model.named_modules():
-            if self.has_all(name for name, _ in (*module.named_parameters(path), *module.named_buffers(path))):
+            if self.has_all(name for name, _ in module.named_buffers(path)):
                 vars(module)["_is_hf_initialized"] = True
 
-    def fill(self, module: nn.Module, name: str, experts: Mapping[str, WeightShard]) -> None:
-        """Copy the stored values into the parameters and buffers of `module`, whose path in the model is `name`.
+    @torch.no_grad()
+    def fill_buffers(self, module: nn.Module, name: str) -> None:
+        """Copy the stored values into the buffers of `module`, whose path in the model is `name`."""
+        for key, buffer in module.named_buffers(name):
+            if key in self.buffers:
+                buffer.copy_(self.buffers[key])
 
-        Of the weights in `experts`, only these weight shards are read and written.
+    @torch.no_grad()
+    def fill_weights(self, module: nn.Module, name: str, parts: Mapping[str, WeightShard]) -> None:
+        """Copy the stored values into the parameters of `module`; of the weights in `parts`, only these shards."""
+        weights = dict(module.named_parameters(name))
+        for key, values in self.read({key: parts.get(key) for key in weights if key in self._stored_as}).items():
+            target = shard_in(weights[key], parts.get(key))
+            target.copy_(values.view_as(target))
+
+    def read(self, parts: Mapping[str, WeightShard | None]) -> dict[str, torch.Tensor]:
+        """Return the values of these tensors or weight shards, in any dtype, and perhaps as views of a mapped file.
+
+        Only the shards are read, except of a matrix that transformers has to convert.
         """
-        parameters = module.named_parameters() if NEEDS_VALUES.get() else ()
-        tensors = {f"{name}.{key}": value for key, value in parameters}
-        with torch.no_grad():
-            for key, buffer in module.named_buffers(name):
-                if key in self.buffers:
-                    buffer.copy_(self.buffers[key])
-            for key, value in self._values(tensors.keys() & self._stored_as.keys(), experts).items():
-                (experts[key].view_in(tensors[key]) if key in experts else tensors[key]).copy_(value)
+        if not parts:
+            return {}
+        sources = {name: self._sources(name) for name in parts}
+        plain = {name: keys[0] for name, keys in sources.items() if self._only_renamed.issuperset(keys)}
+        stored = self._read([*plain.values()])
+        values = {name: shard_in(stored[key], parts[name]) for name, key in plain.items()}
+        return values | self._converted({name: part for name, part in parts.items() if name not in plain})
 
     def differ(self, name: str, other: str) -> bool:
         """Return whether the files have both tensors, with different values."""
         if self._stored_as.get(name) == self._stored_as.get(other):
             return False
-        return not torch.equal(*self._values({name, other}, {}).values())
+        return not torch.equal(*self.read({name: None, other: None}).values())
+
+    def _sources(self, name: str) -> list[str]:
+        """Return the names in the files of the tensors that one of the model's is made of."""
+        path = self._stored_as[name]
+        keys = self._keys_of.get(path)
+        while not keys and path:  # a fused tensor is listed only with the first of its parts, which lies nearby
+            path = path.rpartition(".")[0]
+            nearby = (keys for first, keys in self._keys_of.items() if first.startswith(path))
+            keys = [key for keys in nearby for key in keys if key not in self._only_renamed]
+        return keys or []
 
     def _index(self, files: Sequence[Path]) -> Any:
         """Note where each stored tensor is and what it becomes; return transformers' report of loading their shapes."""
@@ -150,12 +174,11 @@ class StoredWeights:
         renamings = [entry for entry in mapping if isinstance(entry, loading.WeightRenaming)]
         converters = [entry for entry in mapping if isinstance(entry, loading.WeightConverter)]
         names = model.state_dict()
-        # For each stored tensor, the first of the model's tensors that it is a part of. All are in one module.
-        self._name_of = dict[str, str]()
+        self._keys_of = dict[str, list[str]]()  # the stored tensors, by the first of the model's that they are part of
         self._only_renamed = set[str]()  # stored tensors that the model takes as they are
         for key in self._file_of:
             name, converter = loading.rename_source_key(key, renamings, converters, model.base_model_prefix, names)
-            self._name_of[key] = name if name in names else key
+            self._keys_of.setdefault(name if name in names else key, []).append(key)
             if converter is None and quantizer is None:
                 self._only_renamed.add(key)
         return report
@@ -172,17 +195,17 @@ class StoredWeights:
                 why = f"{problem} {', '.join(sorted(names)[:MAX_NAMES])}{more}; {REMEDY}"
                 raise ConfigError("model.path", str(self._folder), why)
 
-    def _values(self, names: Collection[str], experts: Mapping[str, WeightShard]) -> Mapping[str, torch.Tensor]:
-        """Read and convert the values of these tensors, which the files have; of those in `experts` only a shard."""
-        if not names:
+    def _converted(self, parts: Mapping[str, WeightShard | None]) -> dict[str, torch.Tensor]:
+        """Read tensors or weight shards that transformers has to convert; of a stack of experts only the shard's."""
+        if not parts:  # transformers would go through the whole model
             return {}
-        wanted = {self._stored_as[name] for name in names}
-        keys = grouped((name, key) for key, name in self._name_of.items() if name in wanted)
-        stored = self._read([key for name, its_keys in keys.items() if name not in experts for key in its_keys])
+        wanted = {self._stored_as[name] for name in parts}
+        experts = {
+            name: part for name, part in parts.items() if part and is_of_experts(part, self._model.get_parameter(name))
+        }
+        stored = self._read([*{key for name in parts.keys() - experts.keys() for key in self._sources(name)}])
         for name, part in experts.items():
-            stored |= self._read_experts(keys[name], part)
-        if stored.keys() <= self._only_renamed:  # transformers would go through the whole model for each layer
-            return {name: stored[keys[self._stored_as[name]][0]] for name in names}
+            stored |= self._read_experts(self._sources(name), part)
         self._reshape(experts, WeightShard.shape_of)
         with silenced():
             report = self._convert(stored, "cpu")
@@ -193,7 +216,9 @@ class StoredWeights:
         for path in {name.rpartition(".")[0] for name in loaded}:  # not the whole model, as each layer comes here
             self._model.get_submodule(path).to_empty(device="meta", recurse=False)
         self._reshape(experts, WeightShard.whole_shape)
-        return {name: values[self._stored_as[name]] for name in names}
+        return {
+            name: shard_in(values[self._stored_as[name]], None if name in experts else parts[name]) for name in parts
+        }
 
     def _reshape(
         self, experts: Mapping[str, WeightShard], shape_of: Callable[[WeightShard, Sequence[int]], Sequence[int]]

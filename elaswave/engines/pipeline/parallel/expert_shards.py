@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -10,18 +10,23 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from elaswave.errors import ConfigError
 from elaswave.state.weight_shards import WeightShard, part_of
 
-NEEDED_EXPERTS: ContextVar[Callable[[str, Sequence[int]], WeightShard | None] | None] = ContextVar(
-    "experts", default=None
+NEEDED_SHARDS: ContextVar[Callable[[str, Sequence[int]], WeightShard | None] | None] = ContextVar(
+    "needed_shards", default=None
 )
-"""While a rank builds a layer: a weight's name and shape -> its weight shard of the experts; None for other weights."""
+"""While a rank builds a layer: a weight's name and shape -> the rank's weight shard; None if it needs all values."""
 FILLS = (torch.ops.aten.normal_, torch.ops.aten.uniform_, torch.ops.aten.fill_, torch.ops.aten.zero_)
 NORMAL_BLOCK = 16  # torch draws normal numbers in such blocks, so it draws the same ones for a tensor and for its parts
 
 
 def needed_shards(weights: Mapping[str, torch.Tensor]) -> dict[str, WeightShard]:
-    """Return, by name, this rank's shard of each weight of experts; empty unless `NEEDED_EXPERTS` is set."""
-    shard_of = NEEDED_EXPERTS.get()
+    """Return, by name, this rank's shard of each weight that is sharded; empty unless `NEEDED_SHARDS` is set."""
+    shard_of = NEEDED_SHARDS.get()
     return {name: part for name, weight in weights.items() if shard_of and (part := shard_of(name, weight.shape))}
+
+
+def is_of_experts(part: WeightShard | None, weight: torch.Tensor) -> TypeGuard[WeightShard]:
+    """Return whether a weight is a stack of matrices, and its shard consists of whole ones."""
+    return part is not None and weight.dim() == 3 and (part.dim, part.blocks) == (0, 1)
 
 
 class OwnExperts(TorchDispatchMode):

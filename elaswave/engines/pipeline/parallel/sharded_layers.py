@@ -4,9 +4,10 @@ The weight shards that one rank has of a layer form a further unit. So shards, s
 norm see nothing new. Parameters that are not sharded stay in the layer's unit, which all ranks hold.
 """
 
-from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
+from contextvars import Token
 from dataclasses import replace
+from functools import partial
 from itertools import accumulate
 from math import prod
 from typing import Any
@@ -17,7 +18,7 @@ from torch import nn
 from elaswave.base.grouping import grouped
 from elaswave.core.profile import UNCUT, Profile
 from elaswave.engines.pipeline.layers.layers import Layers
-from elaswave.engines.pipeline.parallel.expert_shards import NEEDED_EXPERTS
+from elaswave.engines.pipeline.parallel.expert_shards import NEEDED_SHARDS
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.plan import BY_EXPERT, GATHERED, SEQUENCE, ParallelPlan
 from elaswave.engines.pipeline.parallel.sharding import Borders, LayerSharder
@@ -149,23 +150,21 @@ class ShardedLayers(Layers):
     def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
         self.whole.load(state, strict=strict)
 
-    def initial_weights(self, unit: int) -> list[torch.Tensor]:
-        """Return a unit's initial weights, which are weight shards of those of a job without groups."""
-        table = self.whole.parameter_table
-        indices = self.parameter_table.indices_of_unit(unit)
-        pairs = zip(self.parameter_table.parameters[indices], self._sources[indices], strict=True)
-        parts = {table.parameters[source]: parameter.part for parameter, source in pairs}
-        if not parts:
-            return []
-        whole_unit = next(iter(parts)).unit
-        with self._needing_experts_of(self._weight_shards[unit][1]):
-            values = dict(zip(table.of_unit(whole_unit), self.whole.initial_weights(whole_unit), strict=True))
-        return [values[whole] if part is None else part.view_in(values[whole]) for whole, part in parts.items()]
+    def initial_weights(self, unit: int, others: Iterable[int] = ()) -> dict[int, list[torch.Tensor]]:
+        """Return initial weights, which are weight shards of those of a job without groups."""
+
+        def is_held_by(rank: int, number: int) -> bool:
+            degree, index = self._weight_shards[number]
+            return rank % degree == index
+
+        rank = self.group.rank if is_held_by(self.group.rank, unit) else self._weight_shards[unit][1]
+        with self._needing_shards_of(rank):
+            return super().initial_weights(unit, [other for other in others if is_held_by(rank, other)])
 
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
-        """Build a whole layer that has only this rank's experts; its `sharder` gives it the rank's shapes."""
-        with self._needing_experts_of(self.group.rank):
-            return self.whole.build_unfilled(number)  # shards are copies, and this worker may lack a script's weights
+        """Build a whole layer that needs only this rank's frozen weights; its `sharder` gives it the rank's shapes."""
+        with self._needing_shards_of(self.group.rank):
+            return self.whole.build_unfilled(number, dtype)  # this worker may lack a script's weights
 
     def sharder(self, number: int) -> LayerSharder:
         """Return layer `number`'s sharder. Activations cross a border as sequence shards if either side uses them."""
@@ -176,18 +175,8 @@ class ShardedLayers(Layers):
             gives_shard=not is_last and (own or after),
             gives_own_logits=is_last and self._gives_own_logits,
         )
-        return LayerSharder(self.names[number], self._plan, self.group, borders)
+        return LayerSharder(self.names[number], self._plan, self.group, borders, has_values=False)
 
-    @contextmanager
-    def _needing_experts_of(self, rank: int) -> Generator[None]:
-        """Let layers that are built in this context leave out the values of other ranks' experts."""
-
-        def shard_of(name: str, shape: Sequence[int]) -> WeightShard | None:
-            is_by_expert = self._plan.style_around(name) == BY_EXPERT
-            return self._plan.shard_of(name, shape, self.degrees, rank) if is_by_expert else None
-
-        token = NEEDED_EXPERTS.set(shard_of)
-        try:
-            yield
-        finally:
-            NEEDED_EXPERTS.reset(token)
+    def _needing_shards_of(self, rank: int) -> Token[Any]:
+        """Return a context in which new layers may leave out the values of other ranks' weight shards."""
+        return NEEDED_SHARDS.set(partial(self._plan.shard_of, degrees=self.degrees, rank=rank))
