@@ -3,16 +3,18 @@
 import contextlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 
 import torch
 
-from elaswave.base.ranges import Range, intersect
+from elaswave.base.ranges import Range
 from elaswave.base.splitmix import signed, unsigned
 from elaswave.base.tensor_blocks import Scalars
 from elaswave.communicator.group import Group
 from elaswave.config import Config, Denormals
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.member import Member
+from elaswave.engines.pipeline.layers.initial_pieces import initial_pieces
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.losses.loss import Loss
 from elaswave.engines.pipeline.planner.plan import Plan
@@ -244,14 +246,12 @@ class OriginChooser:
 
 
 def _initial_weights(layers: Layers, group: Group, ranges: Sequence[Range]) -> Iterator[torch.Tensor]:
-    """Yield the initial values of this worker's shard piece by piece, building one layer at a time. Collective."""
-    fingerprints = list[int]()  # a fingerprint of each unit's values, which members compare
-    for unit, (start, stop) in enumerate(layers.parameter_table.unit_bounds):
-        wanted = intersect(ranges, [(start, stop)])
-        values = layers.initial_values(unit) if wanted else torch.empty(0, dtype=torch.float32)
-        yield from (values[first - start : last - start] for first, last in wanted)
-        fingerprints += fingerprint(values)
-    compare_fingerprints(layers, group, fingerprints)
+    """Yield the initial values of this worker's shard piece by piece, and compare them with the others'. Collective."""
+    fingerprints = [(0, 0)] * len(layers.parameter_table.layers_by_unit)
+    for unit, pieces, sample in initial_pieces(layers, ranges):
+        yield from pieces
+        fingerprints[unit] = fingerprint(sample)
+    compare_fingerprints(layers, group, [*chain.from_iterable(fingerprints)])
 
 
 def _served_digests(weights: Weights, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
