@@ -19,7 +19,7 @@ from elaswave.engines.estimate import TENSOR_EXCHANGES, VOTE_S
 from elaswave.engines.job_size import JobSize
 from elaswave.engines.pipeline.planner import memory
 from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint
-from elaswave.engines.pipeline.planner.pipeline_resharding import cut
+from elaswave.engines.pipeline.planner.pipeline_resharding import CutKind, cuts_of
 from elaswave.engines.pipeline.planner.plan import PASSES
 from elaswave.engines.pipeline.planner.timetable import Op, OpKind, segments_in_flight
 from elaswave.errors import ConfigError
@@ -108,7 +108,9 @@ class _Pipeline:
         config, job = self._config, self._job
         parallel = config.parallelism
         sizes = [size for size in sizes if size]
-        chunks = [*pairwise(cut(self._layers_s, sizes * parallel.virtual_stages))]
+        all_rounds = config.micro_batches // self._degrees.round_size
+        bounds = cuts_of(tuple(sizes), all_rounds, parallel, self._footprint.profile.costs, CutKind.WHOLE)[0]
+        chunks = [*pairwise(bounds)]
         segments = [chunks[stage :: len(sizes)] for stage in range(len(sizes))]
         layers = [[layer for segment in of_stage for layer in range(*segment)] for of_stage in segments]
         held, shards = zip(*map(self._held_and_shard, layers, sizes, strict=True), strict=True)

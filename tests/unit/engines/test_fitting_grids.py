@@ -1,7 +1,5 @@
 """The estimates of grids agree with the planner's simulation of the whole job, and with a published run."""
 
-from dataclasses import replace
-
 import pytest
 import transformers
 
@@ -41,9 +39,9 @@ def test_one_worker_of_each_stage_tells_what_the_planner_finds_for_all(grid, los
     pipeline = _Pipeline(config, footprint, job)
     needs = pipeline.needs([3 - len(lost), *[3] * (parallel.stages - 1)])
 
-    profile = replace(footprint.profile, costs=tuple(seconds / PASSES for seconds in pipeline._layers_s))
-    plan = make_plan(config, None, view_of({*range(workers)} - {*lost}, parallel.tensor, 1), profile)
-    table = plan_timetable(plan, plan.tasks, profile.costs, parallel.schedule, parallel.virtual_stages)
+    costs = tuple(seconds / PASSES for seconds in pipeline._layers_s)
+    plan = make_plan(config, None, view_of({*range(workers)} - {*lost}, parallel.tensor, 1), footprint.profile)
+    table = plan_timetable(plan, plan.tasks, costs, parallel.schedule, parallel.virtual_stages)
     memory = memory_of(config, footprint, plan, table.ops, is_on_cpu=False).values()
     assert needs.step_s == pytest.approx(table.finish, rel=0.1)
     assert needs.device_bytes == pytest.approx(max(worker.on_device() for worker in memory), rel=0.1)

@@ -35,6 +35,7 @@ from elaswave.engines.pipeline.planner.microbatch_resharding import ByStage, rou
 from elaswave.engines.pipeline.planner.plan import PASSES, prefix_sums, sorted_positions
 from elaswave.engines.pipeline.planner.timetable import end_of
 from elaswave.errors import ConfigError
+lazy from elaswave.engines.pipeline.planner.interleaved_cuts import balance_stages
 
 SHAPES_KEPT = 256
 BYTES_PER_PARAMETER = 16  # what `planner.layers_gib` counts on each worker that holds the layer
@@ -58,7 +59,7 @@ class MemoryLimit:
     def load(self, layers: Iterable[int]) -> int:
         return sum(self.layer_bytes[layer] for layer in layers)
 
-    def holds(self, layers_by_stage: Sequence[Sequence[int]], sizes: Sequence[int] = ()) -> bool:
+    def holds(self, layers_by_stage: Sequence[Sequence[int]], sizes: Sequence[float] = ()) -> bool:
         """Return whether the layers of every stage fit within the limit; `stage_limits` need the stages' `sizes`."""
         limits = zip(layers_by_stage, self.limits(sizes or [1] * len(layers_by_stage)), strict=True)
         return not self.layer_bytes or all(self.load(layers) <= limit for layers, limit in limits)
@@ -133,6 +134,10 @@ def cuts_of(
         limit=limits,
         delays=delays if kind is CutKind.BUBBLE_AWARE else (),
     )
+    if parallel.virtual_stages > 1 and kind is CutKind.WHOLE and len({*capacities}) == 1 < len(capacities):
+        balanced = balance_stages(bounds, costs, len(capacities), math.ceil(count / capacities[0]), parallel.schedule)
+        if memory_limit.holds(layers_held_by_stages([balanced], len(capacities)), capacities):
+            bounds = balanced
     return (bounds,) * count
 
 
