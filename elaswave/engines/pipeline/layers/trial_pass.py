@@ -27,6 +27,7 @@ from torch.nn.modules._functions import BackwardHookFunction
 
 from elaswave.base.device import is_lack_of_memory
 from elaswave.base.heap import live_instances
+from elaswave.base.user_code import PRODUCT, is_of_product
 from elaswave.engines.pipeline.layers import split_backward
 from elaswave.engines.pipeline.layers.attributes import HOOKS, agree, are_same, values_in
 from elaswave.engines.pipeline.layers.boundary import Activations, Between, Boundary
@@ -41,7 +42,6 @@ REMEDY = "return it beside the layer's output, pass it on, and add it in the los
 OWN_LOOP = f"{KEEP_NOTHING}, or use a loop of your own"
 OTHER_SCALE = 1.5
 Outputs = list[list[torch.Tensor]]  # of each layer
-PLAIN_FUNCTIONS = (Boundary, split_backward.SplitLinear, BackwardHookFunction)
 
 
 class TrialLayer(NamedTuple):
@@ -261,7 +261,7 @@ class TrialPass:
         custom_functions = [
             node
             for node in seen
-            if isinstance(node, BackwardCFunction) and node._forward_cls not in PLAIN_FUNCTIONS  # type: ignore[missing-attribute]
+            if isinstance(node, BackwardCFunction) and _is_foreign(node._forward_cls)  # type: ignore[missing-attribute]
             if self._layer_of_node(node) >= 0  # made in this pass
         ]
         if custom_functions:
@@ -327,6 +327,12 @@ class TrialPass:
         weights = {id(weight) for part in parts if part._forward_pre_hooks for _, weight in derived_tensors(part)}
         nodes = (x.grad_fn for x in live_instances(torch.Tensor) if type(x) is torch.Tensor and id(x) not in weights)
         return [node for node in nodes if node is not None and 0 <= self._layer_of_node(node) < len(self._layers)]
+
+
+def _is_foreign(function: type) -> bool:
+    """Return whether an autograd function needs a trial: it is not ours, nor that of an operator of ours or a hook."""
+    is_of_operator = function.__name__.startswith(f"GeneratedBackwardFor_{PRODUCT}_")
+    return not (is_of_product(function.__module__) or is_of_operator or function is BackwardHookFunction)
 
 
 def _values_at(contents: Contents, path: Path) -> dict[str, Any]:
