@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import torch
 
-from elaswave.base.allocation import allocate
+from elaswave.base.allocation import allocate, prefault
 from elaswave.base.device import CPU
 from elaswave.base.ranges import count, join
 from elaswave.communicator.reports import gather_json
@@ -26,7 +26,7 @@ from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
 from elaswave.engines.pipeline.shards.data_state import DataState
 from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.local_shards import LocalShards
-from elaswave.engines.pipeline.shards.migration import Migration, send_sums_to_owners
+from elaswave.engines.pipeline.shards.migration import PREFAULT_BYTES, Migration, send_sums_to_owners
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.state.zero.interleaved_layout import diff, route, supply
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
@@ -138,6 +138,10 @@ class Restorer:
         # 4. Build the new layers, and wait for their weights: nothing else is needed to compute again.
         units = [bucket.units for bucket in self._plan.buckets if index in bucket.members]
         self._held.hold(self._plan.layers[index], units, origin.version)
+        if origin.filled is not None and self._gradients.device == CPU:  # the first backward pass would wait for them
+            for sums in self._gradients.sums.values():
+                for pages in sums.source.view(torch.uint8).split(PREFAULT_BYTES):
+                    self._thread.submit(prefault, pages)
         weight_bytes, set_aside = self._fetch_weights(origin)
         # 5. The optimizer's state is first needed for the update, so it migrates during the passes.
         assert origin.announced_digest is not None
