@@ -217,13 +217,13 @@ class Layers:
 
     def build(self, number: int) -> nn.Module:
         """Build layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
-        module = self._build_untied(number)
+        module = self.build_untied(number)
         parameters = self._by_listed_name(number, module)
         for name, index in self.parameter_table.of_layer(number):
             if index in self.script_modules.loaded_weights:  # `load_state_dict` has replaced the initial values
                 parameters[name].data.copy_(self.script_modules.loaded_weights[index])
         for first, pairs in self._defined_elsewhere(number).items():  # a tied weight starts as in its first layer
-            source = self._by_listed_name(first, self._build_untied(first))
+            source = self._by_listed_name(first, self.build_untied(first))
             for name, first_name in pairs:
                 parameters[name].data.copy_(source[first_name].data)
         return module
@@ -336,7 +336,7 @@ class Layers:
         elif stored := self.model.read_weights({parameter.name: parameter.part for parameter in parameters}):
             return {unit: [stored[parameter.name] for parameter in parameters]}
         else:
-            values = {name: parameter.detach() for name, parameter in whole._build_untied(number).named_parameters()}
+            values = {name: parameter.detach() for name, parameter in whole.build_untied(number).named_parameters()}
             units += others
         return {x: [shard_in(values[weight.uses[0][1]], weight.part) for weight in table.of_unit(x)] for x in units}
 
@@ -386,7 +386,7 @@ class Layers:
                 by_layer.setdefault(first, []).append((name, first_name))
         return by_layer
 
-    def _build_untied(self, number: int) -> nn.Module:
+    def build_untied(self, number: int) -> nn.Module:
         """Build layer `number` with its initial values, as if it shared no weights.
 
         A layer with buffers or frozen weights ignores `weights_seed`: its weights must match those, built with `seed`.

@@ -45,7 +45,7 @@ def test_the_slowest_stage_is_as_fast_as_whole_blocks_allow(name):
     costs = [0, *[block] * blocks, 0, width * words]
     for stages in all_stages:
         best = min(max(costs[-1] + n * block, -(-(blocks - n) // (stages - 1)) * block) for n in range(blocks))
-        for chunks in (1, 2, 4):
+        for chunks in (1, 2) if experts else (1, 2, 4):  # a head of several chunks' cost stalls any schedule
             parallel = Parallelism(stages=stages, virtual_stages=chunks)
             bounds = cuts_of((1,) * stages, 32, parallel, (first, *[planned] * blocks, *last), CutKind.WHOLE)[0]
             # Each of the last stage's other chunks has at least one block.
