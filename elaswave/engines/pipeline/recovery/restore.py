@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import torch
 
-from elaswave.base.allocation import allocate, prefault
+from elaswave.base.allocation import allocate, prefault, reserve_heap
 from elaswave.base.device import CPU
 from elaswave.base.ranges import count, join
 from elaswave.communicator.reports import gather_json
@@ -138,10 +138,8 @@ class Restorer:
         # 4. Build the new layers, and wait for their weights: nothing else is needed to compute again.
         units = [bucket.units for bucket in self._plan.buckets if index in bucket.members]
         self._held.hold(self._plan.layers[index], units, origin.version)
-        if origin.filled is not None and self._gradients.device == CPU:  # the first backward pass would wait for them
-            for sums in self._gradients.sums.values():
-                for pages in sums.source.view(torch.uint8).split(PREFAULT_BYTES):
-                    self._thread.submit(prefault, pages)
+        if origin.filled is not None and self._gradients.device == CPU:
+            self._prepare_first_step()
         weight_bytes, set_aside = self._fetch_weights(origin)
         # 5. The optimizer's state is first needed for the update, so it migrates during the passes.
         assert origin.announced_digest is not None
@@ -157,6 +155,14 @@ class Restorer:
             is_intact=origin.is_intact,
             is_start=origin.filled is not None,
         )
+
+    def _prepare_first_step(self) -> None:
+        """Spare the first backward passes on a CPU their waits for new pages: those of sums, and of gradients."""
+        sums = [accumulator.source for accumulator in self._gradients.sums.values()]
+        reserve_heap(sum(map(len, sums)) * self._weights.dtype.itemsize)
+        for memory in sums:
+            for pages in memory.view(torch.uint8).split(PREFAULT_BYTES):
+                self._thread.submit(prefault, pages)
 
     def _keeps_layout(self, reports: RecoveryReports, origin: Origin) -> bool:
         """Return whether survivors can keep their shards, as each replacement takes exactly its predecessor's place.
