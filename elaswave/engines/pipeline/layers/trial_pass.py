@@ -27,7 +27,7 @@ from torch.nn.modules._functions import BackwardHookFunction
 
 from elaswave.base.device import is_lack_of_memory
 from elaswave.base.heap import live_instances
-from elaswave.base.user_code import is_of_product
+from elaswave.base.user_code import PRODUCT, is_of_product
 from elaswave.engines.pipeline.layers import split_backward
 from elaswave.engines.pipeline.layers.attributes import HOOKS, agree, are_same, values_in
 from elaswave.engines.pipeline.layers.boundary import Activations, Between, Boundary
@@ -330,8 +330,9 @@ class TrialPass:
 
 
 def _is_foreign(function: type) -> bool:
-    """Return whether an autograd function needs a trial, as its backward pass may do anything."""
-    return function is not BackwardHookFunction and not is_of_product(function.__module__)
+    """Return whether an autograd function needs a trial: it is not ours, nor that of an operator of ours or a hook."""
+    is_of_operator = function.__name__.startswith(f"GeneratedBackwardFor_{PRODUCT}_")
+    return not (is_of_product(function.__module__) or is_of_operator or function is BackwardHookFunction)
 
 
 def _values_at(contents: Contents, path: Path) -> dict[str, Any]:

@@ -15,7 +15,7 @@ import copy
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from math import prod
 from typing import Any
 
@@ -43,6 +43,7 @@ from elaswave.engines.pipeline.layers.spec import (
 )
 from elaswave.engines.pipeline.models import plain_batches
 from elaswave.engines.pipeline.models.activations import Activations
+from elaswave.engines.pipeline.models.active_experts import active_experts
 from elaswave.engines.pipeline.models.attention import BY_DOCUMENTS, WITHOUT_MASK, by_documents, config_views
 from elaswave.engines.pipeline.models.documents import MASKED, PLAIN, TEXT_MAX, find_documents, starts_in
 from elaswave.engines.pipeline.models.head import ROUTER_LOSS, Z_LOSS, through_head, zero_loss
@@ -129,6 +130,10 @@ class CutLM(PipelineModel):
     @property
     def head_name(self) -> str:  # type: ignore[bad-override]
         return self.parts.head
+
+    @cached_property
+    def experts_per_token(self) -> int:  # type: ignore[bad-override]
+        return active_experts(self.whole_model)
 
     def attention_modules(self, layer: nn.Module) -> list[nn.Module]:
         """Return the modules of a layer from which transformers would record the weights of attention."""
