@@ -114,8 +114,12 @@ class DeviceMessages:
             tensor.record_stream(torch.accelerator.current_stream())
         return delivery.content
 
+    def post_all(self) -> None:
+        """Wait until all transfers are posted, so that no operation that is launched later can hold them up."""
+        self._wait_until(lambda: not self._unposted)
+
     def finish(self) -> None:
-        """Wait for all transfers, so that none runs beside an operation of another NCCL communicator."""
+        """Wait for all transfers to end."""
         self._wait_until(lambda: not (self._unposted or self._posted))
 
     def progress(self) -> None:

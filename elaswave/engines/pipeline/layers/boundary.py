@@ -172,6 +172,12 @@ def from_message(message: ActivationMessage) -> tuple[Activations, tuple[torch.T
     return _with_own_nodes(Activations(tensors, nesting, leaves)), tuple(x for x in tensors if x.requires_grad)
 
 
+def in_new_graph(activations: Activations) -> tuple[Activations, tuple[torch.Tensor, ...]]:
+    """Cut the graph on this worker: return activations in the same memory, and the leaves of their new graph."""
+    tensors = [x.detach().requires_grad_(x.requires_grad) for x in activations.tensors]
+    return _with_own_nodes(activations._replace(tensors=tensors)), tuple(x for x in tensors if x.requires_grad)
+
+
 def gradients_to_message(gradients: Sequence[torch.Tensor | None], inputs: Sequence[torch.Tensor]) -> ActivationMessage:
     """Pack the gradients of `inputs`. A None travels as zeros, so that the size is fixed, and is listed in `form`."""
     pairs = zip(gradients, inputs, strict=True)
