@@ -230,7 +230,12 @@ class SummingSink(GradientSink):
 
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
         """Add a linear layer's weight gradient, `rows.T @ columns`; skip the product if it needs no sum."""
-        if parameter in self._targets:
+        target = self._targets.get(parameter)
+        if target is None:
+            return
+        if self._gradients.sums[target.span.bucket].add_in_product(rows.t(), columns, target.span.start):
+            self._gradients.magnitudes.add([(target, self._micro_batch)], [0.0])  # as for any float sum
+        else:
             super().add_product(parameter, rows, columns)
 
 
