@@ -104,6 +104,25 @@ def test_a_standby_takes_its_position_in_two_stages_with_tensor_and_expert_paral
     assert run.workers_at_end == 4
 
 
+@pytest.mark.parametrize(("stages", "model"), [(2, "llama"), (1, "groups")])
+def test_a_worker_dies_inside_the_reduction_that_runs_beside_the_last_pass(stages, model, folder, tmp_path):
+    expected = train(folder, "unhidden", f"pipeline 1 {model}", imports=TRANSFORMERS)
+    (tmp_path / "inside").touch()
+    options = {"workers": 4, "machine": {"gpus": 4}, "imports": TRANSFORMERS, "EARLY_REDUCTION": str(tmp_path)}
+    run = train(folder, "killed", f"pipeline {stages} {model} early", **options)
+    run.check_same_bits(expected)
+    assert "died: SIGKILL" in run.output
+    assert int((tmp_path / "taken").read_text().split()[-2]) > KILL_AT
+
+
+def test_fast_sums_that_are_added_within_the_products_have_the_losses_of_exact_ones(folder):
+    settings = "--training.precision=bf16 --training.numerics={}"
+    exact, fast = (train(folder, x, "pipeline 1", ELASWAVE_SETTINGS=settings.format(x)) for x in ("exact", "fast"))
+    assert fast.losses == pytest.approx(exact.losses, rel=1e-2)
+    assert fast.commits[0]["norm"] == pytest.approx(exact.commits[0]["norm"], rel=1e-2)
+    assert fast.commits[0]["norm"] != exact.commits[0]["norm"], "its products are not rounded to 16 bits"
+
+
 @pytest.mark.parametrize("kind", ["groups", "stages"])
 def test_no_activation_passes_through_the_host_once_nccl_has_formed(kind, folder):
     """A step's snapshots, digests and numbers go there, but all of them together are smaller than an activation."""

@@ -1,6 +1,7 @@
-"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama|groups]`."""
+"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama|groups] [early]`."""
 
 import sys
+from importlib import import_module
 
 from support.cuda import course
 from support.scripts.pretrained_script import make_model, make_samples
@@ -11,6 +12,8 @@ from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
+if "early" in sys.argv:
+    import_module("support.early_reduction")
 degree = 2 if "groups" in sys.argv else 1
 name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"
 config = from_mapping(

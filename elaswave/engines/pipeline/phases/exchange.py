@@ -9,6 +9,7 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.communicator.group import Group
 from elaswave.communicator.torch_group import TorchGroup
+from elaswave.config import ZeroLayout
 from elaswave.core.collective_backend import Via
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
@@ -18,9 +19,14 @@ from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
 from elaswave.engines.pipeline.shards.buckets import BucketKey
 from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.engines.pipeline.shards.sharded_state import ShardedState
+from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.optimizer import DeviceOptimizer
 from elaswave.state.zero.stepper import Update
+lazy from elaswave.engines.pipeline.phases.early_reduction import EarlyReduction, Piece, pieces_of
 lazy from elaswave.engines.pipeline.phases.unsharded_steps import UnshardedSteps
+
+EARLY_LAYER_MIN = 1 << 23
+"""Elements of an average layer from which sums are reduced early; with fewer, launches cost more than that hides."""
 
 
 class HeldBucket(NamedTuple):
@@ -53,6 +59,7 @@ class Exchange:
         self._state = state
         self._open_step = open_step
         self._unsharded_steps: UnshardedSteps | None = None
+        self._pieces: tuple[Layout, Sequence[Piece]] | None = None  # of an early reduction in that layout
 
     def buckets(self) -> list[HeldBucket]:
         """Return the buckets, flat buffers of weights, that this worker holds.
@@ -153,6 +160,37 @@ class Exchange:
     @cached_property
     def _stream(self) -> torch.Stream:
         """The stream on which activations go to other devices."""
+        return torch.Stream(self._gradients.device)
+
+    def can_reduce_early(self) -> bool:
+        """Return whether this worker's sums can be reduced beside its passes; all that share a bucket answer alike.
+
+        In a contiguous layout, a layer has only one or two owners, so that its reduction would be mostly padding.
+        """
+        shards = self._state.shards
+        table = self._gradients.buckets.parameter_table
+        return (
+            isinstance(shards.optimizer, DeviceOptimizer)
+            and shards.layout.kind is ZeroLayout.INTERLEAVED
+            and table.num_elements >= EARLY_LAYER_MIN * table.num_layers
+            and bool(self._process_groups())
+        )
+
+    def _process_groups(self) -> dict[BucketKey, TorchGroup]:
+        """Return the process group of each bucket with other members; these have all formed, or none has."""
+        present = partial(self._member.collective_backend.present, device=self._gradients.device)
+        groups = {bucket.key: present(bucket.group) for bucket in self.buckets()}
+        return {key: group for key, group in groups.items() if isinstance(group, TorchGroup)}
+
+    def early_reduction(self, scales: Sequence[tuple[int, int, int]]) -> EarlyReduction:
+        """Return a new reduction to run beside the passes; for the `scales`, see `Rescaler.scales_in_shard`."""
+        shards = self._state.shards
+        if self._pieces is None or self._pieces[0] is not shards.layout:
+            self._pieces = shards.layout, pieces_of(self._gradients.buckets, shards.layout, shards.index)
+        return EarlyReduction(self._gradients, self._pieces[1], self._process_groups(), scales, self._reducing_stream)
+
+    @cached_property
+    def _reducing_stream(self) -> torch.Stream:
         return torch.Stream(self._gradients.device)
 
     def send_update_between_devices(self, update: Update) -> None:

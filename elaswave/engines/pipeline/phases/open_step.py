@@ -58,6 +58,7 @@ class OpenStep:
     Attributes:
         micro_batches: ids of the micro-batches of which this worker computes some part now: its share of the step, or
             of what is left.
+        has_work_for_all: each member with layers computes some part now.
         computed_passes: the passes of the step that are known to have been computed, whether kept or lost.
         is_resumed: this worker keeps its gradient sums of an earlier attempt.
         sends_through_host: activations of the last attempt went from device to device over the built-in transport.
@@ -80,6 +81,7 @@ class OpenStep:
         self.is_resumed = False
         self.scales: Scales = FIRST
         self.micro_batches: tuple[int, ...] = ()
+        self.has_work_for_all = False
 
     def set_tasks(
         self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
@@ -89,8 +91,14 @@ class OpenStep:
             self._plan = plan
             self._tasks = tasks
             own_tasks = plan.tasks_at(plan.rank_in_group(member), tasks)
-            self.micro_batches = micro_batches(own_tasks, len(plan.worker_ids))[member]
+            by_member = micro_batches(own_tasks, len(plan.worker_ids))
+            self.micro_batches = by_member[member]
+            self.has_work_for_all = sum(map(bool, by_member)) * plan.degrees.group_size == plan.num_computing
             self.local_schedule = LocalSchedule(plan, tasks, member, parallelism, costs)
+
+    def is_whole(self, num_micro_batches: int) -> bool:
+        """Return whether the attempt computes all of a step with so many micro-batches, and not only what is left."""
+        return self._tasks == self._plan.first_tasks(num_micro_batches)
 
     def begin(self) -> None:
         """Begin an attempt: start timing it, and clear the gradient sums unless it continues an earlier attempt."""

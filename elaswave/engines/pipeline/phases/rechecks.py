@@ -308,10 +308,14 @@ class PipelineRechecks:
 
     # -- sums --------------------------------------------------------------------------------------------------
 
+    @property
+    def is_audited(self) -> bool:
+        """Whether the open step's reduction gets an audit; the same on all members."""
+        return self._audits_sums and self.referee.share > 0
+
     def new_audit(self) -> SumAudit | None:
         """Return an audit, which checks by digests that a reduction adds correctly; None if this step has none."""
-        is_audited = self._audits_sums and self.referee.share > 0
-        return SumAudit(self._member.size, self._member.communicator.read) if is_audited else None
+        return SumAudit(self._member.size, self._member.communicator.read) if self.is_audited else None
 
     def rejects_sums(self, audit: SumAudit | None) -> bool:
         """Compare the workers' checksums of a gradient reduction, and return whether it was wrong and must be redone.

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 
 import pytest
 import torch
@@ -59,6 +59,7 @@ class Crew:
         tasks: tuple[Task, ...],
         turns: Turns | None = None,
         poll: Callable[[int, FakeGroup], None] = lambda member, group: group.network.progress(),
+        on_summed: Callable[[int, int], None] | None = None,
     ) -> None:
         """Compute tasks; every look-up between operations delivers what is on its way."""
 
@@ -70,6 +71,7 @@ class Crew:
                     1,
                     lambda part, **fields: self._mark(member, part, **fields),
                     lambda: poll(member, group),
+                    on_summed=on_summed and partial(on_summed, member),
                 ).run(ops)
 
             return run
@@ -145,6 +147,46 @@ def test_a_part_of_a_step_and_the_rest_of_it_make_the_whole(schedule, ranks, par
         (m, n) for worker in crew.stages for m, layers in worker.gradients.summed_layers.items() for n in layers
     )
     assert recorded == [(m, n) for m in range(MICRO_BATCHES) for n in range(LAYERS)]
+
+
+@pytest.mark.parametrize("schedule", Schedule)
+@pytest.mark.parametrize(("workers", "stages", "virtual_stages"), [(1, 1, 1), (3, 2, 1), (4, 2, 2)])
+def test_the_last_pass_tells_layer_by_layer_which_sums_are_complete(workers, stages, virtual_stages, schedule):
+    crew = crew_of(range(workers), stages=stages, virtual_stages=virtual_stages, schedule=schedule)
+    told: list[list[tuple[int, Sums]]] = [[] for _ in crew.stages]
+    crew.compute(crew.plan.tasks, on_summed=lambda n, layer: told[n].append((layer, sums_of([crew.stages[n]]))))
+    assert crew.losses() == reference()[0]
+    assert same_sums(crew.sums(), reference()[1])
+    for worker, calls, ops in zip(crew.stages, told, crew.operations(crew.plan.tasks), strict=True):
+        assert not worker.stage._passes
+        assert [layer for layer, _ in calls] == [*range(ops[-1].stop, ops[-1].start, -1), 0]
+        final, users = sums_of([worker]), worker.layers.parameter_table.layers_by_unit
+        for layer, sums in calls:
+            assert all(torch.equal(sums[unit], final[unit]) for unit in final if users[unit][0] >= layer)
+        assert not same_sums(calls[-2][1], final), "it has told while there was work left"
+
+
+@pytest.mark.parametrize("polls_left", range(1, 7))
+def test_a_loss_around_the_last_pass_leaves_sums_that_the_rest_completes(polls_left: int):
+    crew = crew_of(range(2), stages=2, schedule=Schedule.SPLIT)
+    last_poll = len(crew.operations(crew.plan.tasks)[1]) - polls_left
+
+    def poll(member: int, group: FakeGroup) -> None:
+        group.network.progress()
+        if member == 1 and len(crew.spans[1]) >= last_poll:
+            group.network.lost = {1}
+            raise PeerLost(2)
+
+    with pytest.raises(PeerLost):
+        crew.compute(crew.plan.tasks, poll=poll, on_summed=lambda *_: None)
+    missing = {micro_batch: set(range(LAYERS)) for micro_batch in range(MICRO_BATCHES)}
+    for worker in crew.stages:
+        worker.stage.drop_passes()
+        for micro_batch, layers in worker.gradients.summed_layers.items():
+            missing[micro_batch] -= layers
+    crew.compute(remaining_tasks(crew.plan, missing, COSTS))
+    assert crew.losses() == reference()[0]
+    assert same_sums(crew.sums(), reference()[1])
 
 
 def test_a_member_alone_computes_its_list_as_it_stands():
