@@ -119,8 +119,8 @@ def test_fast_sums_that_are_added_within_the_products_have_the_losses_of_exact_o
     settings = "--training.precision=bf16 --training.numerics={}"
     exact, fast = (train(folder, x, "pipeline 1", ELASWAVE_SETTINGS=settings.format(x)) for x in ("exact", "fast"))
     assert fast.losses == pytest.approx(exact.losses, rel=1e-2)
-    assert fast.commits[0]["norm"] == pytest.approx(exact.commits[0]["norm"], rel=1e-2)
-    assert fast.commits[0]["norm"] != exact.commits[0]["norm"], "its products are not rounded to 16 bits"
+    difference = abs(fast.commits[0]["norm"] / exact.commits[0]["norm"] - 1)
+    assert 1e-6 < difference < 1e-2, "more than float32's rounding, as its products are not rounded to 16 bits"
 
 
 @pytest.mark.parametrize("kind", ["groups", "stages"])
