@@ -1,6 +1,7 @@
-"""A small model with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama [varlen]|groups|chunks]`."""
+"""A small model in a pipeline: `pipeline_script.py pipeline STAGES [llama [varlen]|groups|chunks] [early]`."""
 
 import sys
+from importlib import import_module
 
 from support.cuda import course, varlen
 from support.scripts.pretrained_script import make_model, make_samples
@@ -11,6 +12,8 @@ from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
 
+if "early" in sys.argv:
+    import_module("support.early_reduction")
 if "varlen" in sys.argv:
     varlen.install()
 precision = "bf16" if {"varlen", "chunks"} & {*sys.argv} else "fp32"
@@ -19,7 +22,7 @@ name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"
 sizes = {"vocabulary": 20_000, "sequence_length": 128} if "chunks" in sys.argv else {"sequence_length": 8}
 config = from_mapping(
     {
-        "model": {"name": name, "layers": 2, "width": 16, "heads": 2, "dropout": 0.1, **sizes},
+        "model": {} if "llama" in sys.argv else {"name": name, "layers": 2, "width": 16, "heads": 2, "dropout": 0.1, **sizes},
         "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2, "precision": precision},
         "optimizer": {"warmup_steps": 1},
         "parallelism": {"stages": int(sys.argv[2]), "tensor": degree, "expert": degree},
