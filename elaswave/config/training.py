@@ -351,11 +351,12 @@ class Numerics(StrEnum):
 class Precision(StrEnum):  # of activations; weights, sums and optimizer state are at least float32
     FP32 = "fp32"
     BF16 = "bf16"
+    FP8 = "fp8"  # only within the products of blocks; all else is as with bf16
 
     @property
     def dtype_name(self) -> str:
         """The name of torch's dtype, which ends with its number of bits."""
-        return {Precision.FP32: "float32", Precision.BF16: "bfloat16"}[self]
+        return "float32" if self is Precision.FP32 else "bfloat16"
 
     @property
     def itemsize(self) -> int:
@@ -403,7 +404,10 @@ class Training(Section):
     iterations_to_skip: Annotated[tuple[PositiveInt, ...], OF_SKIPPING] = ()
     """Steps whose samples a pipeline passes over, without computing them."""
     precision: Annotated[Precision, OF_PIPELINE] = Precision.FP32
-    """Compute precision: `fp32` or `bf16`."""
+    """Compute precision: `fp32`, `bf16` or `fp8`. On GPUs, a config's model of transformers has `bf16` by default, or
+    that of its checkpoint."""
+    convert: Annotated[str, OF_PIPELINE] = ""
+    """`package.module:function` that changes each copy of a pipeline's block in place."""
     denormals: Annotated[Denormals, OF_ANY_JOB] = Denormals.AUTO
     """`flush` sets denormal numbers to zero, as some CPUs are slow with them; `keep` does not. `auto` is `flush` in a
     new run, and a resumed run follows its checkpoint."""
@@ -432,6 +436,12 @@ class Training(Section):
             raise ConfigError("training.train_batch_size", self.train_batch_size, remedy)
         if (ramp := self.rampup_batch_size) and len(ramp) != 3:
             raise ConfigError("training.rampup_batch_size", list(ramp), "give [start, increment, samples]")
+        return self
+
+    @model_validator(mode="after")
+    def _check_convert(self) -> Self:
+        if self.convert and ":" not in self.convert:
+            raise ConfigError("training.convert", self.convert, "write package.module:function")
         return self
 
 

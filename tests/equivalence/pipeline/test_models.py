@@ -96,6 +96,15 @@ def test_settings_together(starter: Starter, folder: Path) -> None:
 
 
 @pytest.mark.slow
+def test_converted_blocks_in_float8(with_transformers: Starter, folder: Path, tmp_path: Path) -> None:
+    save_config(tmp_path / "model", "llama")
+    words = (f"--model.path={tmp_path / 'model'}", "--model.name=transformers", "--training.precision=fp8")
+    words += ("--training.convert=elaswave.lab.bench.workloads.converters:use_rms_norms",)
+    reference = digests(history_of(with_transformers, folder / "one", workers=1, overrides=words))
+    check(with_transformers, folder, words + sum(SAME_BITS.values(), ()), reference)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "words"), [("deepseek_v3", ()), ("deepseek_v3", BF16), ("qwen3_moe", ()), ("llama", ())]
 )

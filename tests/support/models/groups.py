@@ -40,8 +40,9 @@ def weights_of(layers: Layers) -> Named:
     return {weight.stored_name: flat[weight.start : weight.stop].view(weight.shape) for weight in table.parameters}
 
 
-def prepared(layers: Layers, number: int, dtype: torch.dtype) -> nn.Module:
-    options = LayerOptions(model=layers.model.architecture, dtype=dtype, sharder=layers.sharder(number))
+def prepared(layers: Layers, number: int, dtype: torch.dtype, converter: Any = None) -> nn.Module:
+    name, model = layers.names[number], layers.model.architecture
+    options = LayerOptions(model=model, name=name, dtype=dtype, converter=converter, sharder=layers.sharder(number))
     return prepare_layer(layers.build_for_computation(number, dtype), options)
 
 
@@ -52,7 +53,15 @@ class Group:
         boundaries: the first tensor that each layer of rank 0 has returned last.
     """
 
-    def __init__(self, model: Any, degrees: Degrees, *, loss: Any = None, dtype: torch.dtype = torch.float32) -> None:
+    def __init__(
+        self,
+        model: Any,
+        degrees: Degrees,
+        *,
+        loss: Any = None,
+        dtype: torch.dtype = torch.float32,
+        converter: Any = None,
+    ) -> None:
         whole = Layers(model, seed=0, loss=loss)
         self._lockstep = Lockstep(degrees)
         self.ranks: list[Any] = [ShardedLayers(whole, x) if x.size > 1 else whole for x in self._lockstep.groups]
@@ -63,7 +72,7 @@ class Group:
         self._uses: list[tuple[str, nn.Parameter]] = []
         for rank, layers in enumerate(self.ranks):
             layers.enter(rank)
-            self.stacks.append([prepared(layers, number, dtype) for number in range(layers.num_layers)])
+            self.stacks.append([prepared(layers, number, dtype, converter) for number in range(layers.num_layers)])
             for number, layer in enumerate(self.stacks[-1]):
                 for name, index in layers.parameter_table.of_layer(number):
                     stored_name = layers.parameter_table.parameters[index].stored_name

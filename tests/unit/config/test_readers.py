@@ -135,6 +135,8 @@ def of_script(*words: str) -> Config:
         (train_pipeline, "--model.width=64"),
         (train_pipeline, "--data.held_out=2"),
         (train_loop, "--training.precision=bf16"),
+        (train_loop, "--training.precision=fp8"),
+        (train_loop, "--training.convert=some.module:function"),
         (train_loop, "--training.steps=7"),
         (train_loop, "--parallelism.stages=2"),
     ],
