@@ -58,6 +58,16 @@ def _map_hidden(move: Move, value: Any) -> Any:
     return (move(value[0]), *value[1:]) if isinstance(value, tuple) else move(value)
 
 
+def _without_bias(linear: nn.Linear, forward: Forward, x: torch.Tensor) -> torch.Tensor:
+    """Run the own code of a linear module while it has no bias."""
+    table: dict[str, Any] = linear._parameters if "bias" in linear._parameters else linear._buffers
+    bias, table["bias"] = table["bias"], None
+    try:
+        return forward(x)
+    finally:
+        table["bias"] = bias
+
+
 class _BlockOnShard(nn.Module):
     """Replaces a block in its shell: calls it with the sequence shard, while the shell sees a full-size stand-in.
 
@@ -109,7 +119,10 @@ class LayerSharder:
         for module, style in self._styles_in(layer).items():
             if style in (*ROWS, SPLIT_INPUT):
                 linear = self._linear_in(module, style)
-                yield linear, partial(split_backward.product_with, linear)
+                if type(linear) is nn.Linear and "forward" not in vars(linear):
+                    yield linear, partial(split_backward.product_with, linear)
+                elif linear.bias is not None:
+                    yield linear, partial(_without_bias, linear)
 
     def shard(self, layer: nn.Module) -> Wrappers:
         """Replace a layer's weights by copies of this rank's shards, and yield the wrappers with its collectives.
