@@ -100,7 +100,7 @@ def separates_documents(model: Any) -> bool:
 LIMITS = {
     r".*vocab(_size.*)?": 64,
     r".*token_id|pad_index": 63,
-    r".*(intermediate|ffn|feed_forward|chunk|state)_(hidden_)?(size|dim)(_mlp)?|[nd]_inner|dff|dim_ff": 16,
+    r".*(intermediate|ffn|feed_forward|chunk|state)_(hidden_)?(size|dim)(_mlp)?|[nd]_inner|dff|dim_ff": 32,
     r".*_rank|mamba_d_state|hidden_size_per_layer_input": 16,
     r"(n_routed|num_local|num|moe_num)_experts|zero_expert_num": 16,
     r"num_experts_per_tok(en)?|moe_topk": 2,

@@ -17,6 +17,7 @@ from torch import nn
 from elaswave.base.grouping import grouped
 from elaswave.core.profile import UNCUT, Profile
 from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.layers.spec import ShardTrial
 from elaswave.engines.pipeline.parallel.expert_shards import NEEDED_EXPERTS
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.plan import BY_EXPERT, GATHERED, SEQUENCE, ParallelPlan
@@ -26,10 +27,13 @@ from elaswave.engines.pipeline.parallel.vocabulary import loss_by_parts
 from elaswave.errors import ConfigError
 from elaswave.state.weight_shards import WeightShard
 from elaswave.state.zero.parameter_table import Parameter
+lazy from elaswave.engines.pipeline.layers.conversion import Conversion
 
 
 class ShardedLayers(Layers):
     """The layers of a model, with a table of the weight shards of all ranks."""
+
+    conversion: Conversion | None = None  # if the user's function converts the blocks, which are then compared so, too
 
     def __init__(self, whole: Layers, group: ModelParallelGroup) -> None:
         """Lay out the weight shards; raise ConfigError if the model can't be sharded so."""
@@ -100,13 +104,15 @@ class ShardedLayers(Layers):
     def compare_with_whole(self, inputs: Any, build: Callable[[int], nn.Module] | None = None) -> None:
         """Raise ConfigError unless the group computes what one worker does; `inputs` are those of a micro-batch."""
         trial = self.model.architecture.shard_trial(inputs, self.degrees)
-        if trial is None:  # the model needs no test, as a built-in one
+        if trial is None and self.conversion is None:  # the model needs no test, as a built-in one
             return
+        trial = trial or ShardTrial(inputs, self.degrees)
         if not self._plan.may_be_unused:
             self._check_patterns()
         layers = trial.layers or map(build or self.whole.build, range(self.num_layers))
         borders = [*[Borders()] * (self.num_layers - 1), Borders(gives_own_logits=self._gives_own_logits)]
-        compare_shards(zip(self.names, layers, borders, strict=True), self._plan, trial.degrees, trial.inputs)
+        named = zip(self.names, layers, borders, strict=True)
+        compare_shards(named, self._plan, trial.degrees, trial.inputs, self.conversion)
 
     def check_parts_again(self, inputs: Any) -> None:
         self.compare_with_whole(inputs, self.whole.build_with_zeros)
