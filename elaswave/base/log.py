@@ -82,6 +82,8 @@ def warn_once(logger: logging.Logger, text: str) -> None:
     logger.warning(text)
 
 
+# Importing torchao makes torch log a deprecation twice, and transformers imports torchao wherever it is installed.
+logging.getLogger("torch.utils._pytree").addFilter(lambda record: "register_constant() on Enum" not in str(record.msg))
 terminal = TerminalHandler()
 if not log.handlers:  # otherwise the script has configured the logger before this import
     log.addHandler(terminal)

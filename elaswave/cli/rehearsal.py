@@ -126,6 +126,8 @@ def try_out(config: Config) -> None:
     for key, names in (("run.loggers", config.run.loggers), ("run.callbacks", config.run.callbacks)):
         for name in names:
             import_named(key, name, ())
+    if config.training.convert:
+        import_named("training.convert", config.training.convert, ())
     if ":" in config.optimizer.name + config.optimizer.scheduler:
         optimizer_maker(config.optimizer)
         schedule_of(config)

@@ -13,7 +13,7 @@ from torch._subclasses import FakeTensorMode
 from torch.autograd.graph import saved_tensors_hooks
 from torch.func import functional_call
 
-from elaswave.config import Config
+from elaswave.config import Config, Precision
 from elaswave.engines.pipeline.layers.modules import tensors_in
 from elaswave.engines.pipeline.models.huggingface import read_config
 from elaswave.engines.pipeline.planner.memory import LayerMemory
@@ -26,7 +26,8 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
     Activations are left out if the layers take other inputs, or read values.
     """
     dtype = getattr(torch, config.training.precision.dtype_name)
-    without_activations = [_sized_by_weights(layer, dtype, is_split=not config.training.compile) for layer in layers]
+    is_split = not config.training.compile and config.training.precision is not Precision.FP8
+    without_activations = [_sized_by_weights(layer, dtype, is_split=is_split) for layer in layers]
     traced = []
     results = dict[str, tuple[Any, int]]()  # by the shapes of a layer and its input, as most blocks are alike
     log = logging.getLogger(FakeTensorMode.__module__)

@@ -37,6 +37,14 @@ class Compiler(Protocol):
     def wrapper_for(self, name: str, block: nn.Module, /) -> Callable[..., Any]: ...
 
 
+class Converter(Protocol):
+    """Converts the block in a layer; see `conversion`."""
+
+    def apply_function(self, name: str, layer: nn.Module) -> None: ...
+
+    def use_float8(self, name: str, layer: nn.Module) -> Wrappers: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LayerOptions:
     """What transforms know about one layer of a `model`. A transform whose option is None does nothing.
@@ -49,6 +57,7 @@ class LayerOptions:
     model: PipelineModel | None = None
     name: str = ""
     dtype: torch.dtype = torch.float32
+    converter: Converter | None = None
     sharder: Sharder | None = None
     compiler: Compiler | None = None
     streams: MaskSource | None = None
@@ -56,6 +65,17 @@ class LayerOptions:
 
 
 Transform = Callable[[nn.Module, LayerOptions], Wrappers | None]
+
+
+def convert(layer: nn.Module, options: LayerOptions) -> None:
+    """Apply the function of `training.convert`, which sees the block as the model has made it."""
+    if options.converter is not None:
+        options.converter.apply_function(options.name, layer)
+
+
+def use_float8(layer: nn.Module, options: LayerOptions) -> Wrappers:
+    """Give a block's linear modules another product. They are no plain ones then, so later transforms keep it."""
+    return () if options.converter is None else options.converter.use_float8(options.name, layer)
 
 
 def defer_row_biases(layer: nn.Module, options: LayerOptions) -> Wrappers:
@@ -99,9 +119,10 @@ def protect_embeddings(layer: nn.Module, options: LayerOptions) -> Wrappers:
 
 
 TRANSFORMS: list[Transform] = [
+    convert,
+    use_float8,
     defer_row_biases,
     split_backward,
-    # A conversion of linear modules, as to another precision, goes here: around their products, inside collectives.
     shard,
     cast_to_precision,
     compile_block,

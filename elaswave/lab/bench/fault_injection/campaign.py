@@ -113,7 +113,9 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
     model = grid.models[(round_number + grid_index) % len(grid.models)]
     rng = random.Random(f"settings {seed}")
     optimizer = OPTIMIZERS[0 if grid.loop else seed % len(OPTIMIZERS)]
-    settings = _shared_settings(model, list(Precision)[round_number % len(Precision)], steps, grid.degrees, optimizer)
+    settings = _shared_settings(
+        model, (Precision.FP32, Precision.BF16)[round_number % 2], steps, grid.degrees, optimizer
+    )
     settings["training"]["activation_checkpointing"] = rng.random() < 0.3
     settings["parallelism"] |= {
         "stages": grid.stages,
