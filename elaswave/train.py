@@ -48,6 +48,10 @@ def _train(argv: Sequence[str]) -> None:
     from elaswave.core import session  # import torch only after the config was checked
     from elaswave.faults.injector import open_probe
 
+    if config.model.name == "transformers":
+        from elaswave.engines.pipeline.models.precision import with_precision
+
+        config = with_precision(config, current_run_folder())
     if current_run_folder() is None and config.checkpoint.save_last and not config.checkpoint.every_steps:
         folder = create(parent_of_runs(os.environ), config.run.name)
         os.environ[RUN_FOLDER_VARIABLE] = str(folder)

@@ -21,6 +21,7 @@ from elaswave.engines.job_size import GPUS
 from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.dvfs.backends import Simulated
 from elaswave.engines.pipeline.footprint import footprint_of
+from elaswave.engines.pipeline.models.precision import with_precision
 from elaswave.engines.pipeline.planner.dvfs import AvailableClocks, Clocks, clocks_of
 from elaswave.engines.pipeline.planner.memory import Footprint, WorkerMemory, memory_of, peak_of_join
 from elaswave.engines.pipeline.planner.plan import Plan
@@ -172,6 +173,8 @@ def run(argv: Sequence[str]) -> int:
     if "sequence_length" not in config.model.model_fields_set:
         with contextlib.suppress(ConfigError):  # a plan needs no data, but they may tell the length
             config = complete(config)
+    if arguments.gpu:
+        config = with_precision(config, None, has_bf16=lambda _: True)  # as all of `GPUS` have
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # a model is only traced, and threads would spin
     if arguments.model_parameters is not None or arguments.gpu:
         given = ("--devices", arguments.workers), ("--per-node", arguments.per_node)
