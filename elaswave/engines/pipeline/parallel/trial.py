@@ -4,7 +4,7 @@ Threads play the ranks, on the host, with noise in the weights. Gradients follow
 
 A block that `training.convert` changes is compared once more, converted: on the job's device and in its dtype, as its
 kernels may run nowhere else. It may round far more, as in float8, and its shards then round otherwise than the whole.
-So they may differ about as much as the converted block does from the plain one, unless they leave out an exchange.
+So they may differ about as much as the converted block does from the plain one, unless it passes a cut module by.
 """
 
 from collections.abc import Callable, Iterable
@@ -27,7 +27,7 @@ from elaswave.engines.pipeline.layers.modules import cast, tensors_in
 from elaswave.engines.pipeline.layers.spec import EAGER, FROZEN, MODEL_ERRORS, ShellLayer, marked
 from elaswave.engines.pipeline.layers.transforms import LayerOptions, prepare_layer
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
-from elaswave.engines.pipeline.parallel.plan import ParallelPlan
+from elaswave.engines.pipeline.parallel.plan import EXPERTS, GATHERED, ROWS, SPLIT_INPUT, ParallelPlan
 from elaswave.engines.pipeline.parallel.sharding import Borders, LayerSharder
 from elaswave.errors import ConfigError
 lazy from elaswave.engines.pipeline.layers.conversion import CONVERT, Conversion
@@ -45,11 +45,7 @@ ROUNDING_MAX = 0.1  # relative to the output; a conversion that changes more com
 
 
 class Lockstep:
-    """Plays the ranks of a group in threads, which exchange in memory; `groups` has the view of each.
-
-    Attributes:
-        exchanges: how many the ranks have made.
-    """
+    """Plays the ranks of a group in threads, which exchange in memory; `groups` has the view of each."""
 
     def __init__(self, degrees: Degrees, device: torch.device = CPU) -> None:
         ranks = range(degrees.group_size)
@@ -58,13 +54,10 @@ class Lockstep:
         self._posted: dict[int, dict[int, torch.Tensor]] = {}
         self._device = device
         self._turns = Semaphore(len(ranks) if device == CPU else 1)  # Triton's autotuner can't serve two threads
-        self.exchanges = 0
 
     def _shift(self, rank: int, sends: Messages, receives: Messages) -> None:
         """Emulate `Group.shift` for one rank: post its sends, and copy what it receives once all ranks have posted."""
         self._posted[rank] = dict(sends)
-        if rank == 0:
-            self.exchanges += 1
         self._turns.release()
         try:
             self._barrier.wait()
@@ -153,24 +146,26 @@ class _LayerTrial(NamedTuple):
 
     def _refusal(self, x: Any, expected: Any) -> ConfigError | None:
         """Return the error for a layer whose shards don't compute what they should; `expected` is its own output."""
-        plain = Lockstep(self.degrees)
-        if problem := _problem_in(partial(self._has_right_shards, plain, x, expected)):
+        called = set[str]()
+        if problem := _problem_in(partial(self._has_right_shards, x, expected, called)):
             return ConfigError("model", f"layer {self.name}", f"when a group cuts it, it {problem}; {REMEDY}")
         if conversion := self.conversion:
-            is_right = partial(self._has_right_converted_shards, conversion, x, expected, plain.exchanges)
+            is_right = partial(self._has_right_converted_shards, conversion, x, expected, called)
             if problem := _problem_in(is_right):
                 why = f"when a group cuts the converted layer {self.name}, it {problem}; {CONVERTED_REMEDY}"
                 return ConfigError(CONVERT, conversion.setting, why)
         return None
 
-    def _has_right_shards(self, lockstep: Lockstep, x: Any, expected: Any) -> bool:
-        copies = [self._copy(None, group) for group in lockstep.groups]
+    def _has_right_shards(self, x: Any, expected: Any, called: set[str]) -> bool:
+        """Compare the shards with the layer, and note in `called` which modules with exchanges they use."""
+        lockstep = Lockstep(self.degrees)
+        copies = [self._noting_calls(self._copy(None, group), called) for group in lockstep.groups]
         outputs = lockstep.run(torch.no_grad()(lambda rank: copies[rank](cast(x, torch.float32))))
         pairs = (pair for output in outputs for pair in zip(tensors_in(output), tensors_in(expected), strict=True))
         return all(_is_close(*pair) for pair in pairs)
 
-    def _has_right_converted_shards(self, conversion: Conversion, x: Any, plain: Any, plain_exchanges: int) -> bool:
-        """Compare the converted shards with the converted layer; `plain` is the output without the conversion."""
+    def _has_right_converted_shards(self, conversion: Conversion, x: Any, plain: Any, needed: set[str]) -> bool:
+        """Compare the converted shards with the converted layer; `plain` and `needed` are of the unconverted one."""
         device = conversion.device()
 
         def placed(layer: nn.Module) -> nn.Module:
@@ -191,14 +186,26 @@ class _LayerTrial(NamedTuple):
             why = f"the converted layer {self.name} fails on {device} with {type(error).__name__}: {error}"
             raise ConfigError(CONVERT, conversion.setting, why) from error
         lockstep = Lockstep(self.degrees, device)
-        copies = [placed(self._copy(conversion, group)) for group in lockstep.groups]
+        called = set[str]()
+        copies = [self._noting_calls(placed(self._copy(conversion, group)), called) for group in lockstep.groups]
         outputs = lockstep.run(lambda rank: outputs_of(copies[rank]))
-        may_round = lockstep.exchanges >= plain_exchanges
         return all(
-            _is_close(values, whole) or (may_round and _rounds_alike(values, whole, unconverted))
+            _is_close(values, whole) or (called >= needed and _rounds_alike(values, whole, unconverted))
             for output in outputs
             for values, whole, unconverted in zip(output, expected, tensors_in(plain), strict=True)
         )
+
+    def _noting_calls(self, shard: nn.Module, called: set[str]) -> nn.Module:
+        """Let the modules of a sharded copy that have an exchange of their own add their paths to `called`."""
+
+        def call(path: str, forward: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+            called.add(path)
+            return forward(*arguments, **named)
+
+        for path, module in shard.named_modules(prefix=self.name):
+            if self.plan.style_of(path) in (*ROWS, SPLIT_INPUT, GATHERED, EXPERTS):
+                module.forward = partial(call, path, module.forward)
+        return shard
 
     def _copy(self, conversion: Conversion | None, group: ModelParallelGroup | None = None) -> nn.Module:
         """Return a copy that shares the layer's values, converted and sharded as far as these arguments are given."""

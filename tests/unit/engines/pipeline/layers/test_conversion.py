@@ -104,6 +104,11 @@ def test_right_conversions_pass_the_comparison_however_they_round(llama, functio
 
 
 @with_packages
+def test_a_mixture_of_experts_in_float8_passes_although_its_routers_may_choose_otherwise(tmp_path):
+    compare(saved(make_model("qwen3_moe", num_hidden_layers=2), tmp_path), to_float8, "bf16")
+
+
+@with_packages
 @pytest.mark.parametrize(("function", "layer"), [(fuse, 0), (fuse_later, 1), (fuse_in_float8, 0)])
 def test_a_conversion_that_reads_a_weight_cut_by_rows_is_refused(llama, function, layer):
     with pytest.raises(ConfigError, match=rf"converted layer model\.layers\.{layer}, it computes other values"):
