@@ -46,6 +46,7 @@ from elaswave.launch.launch_settings import COUNTS_WITH_NVML
 from elaswave.launch.worker import exit_report, hidden_output, late_compiler, semaphores
 from elaswave.launch.worker.exit_report import NODE_SOCKET
 from elaswave.launch.worker.sandbox_hooks import FOLDER_VARIABLE
+lazy from elaswave.launch.agent.gpu_questions import answering_capability
 
 FORK_SERVER = Patch(
     name="fork-server",
@@ -128,8 +129,7 @@ def import_early(script_modules: Sequence[str]) -> frozenset[str]:
         with bootstrap.without_garbage_collection():
             for name in PRELOADED_MODULES:
                 importlib.import_module(name)
-            for name in script_modules:
-                _import_name(name)
+            _import_names(script_modules)
             gc.freeze()  # or the next collections would each go through all that was imported
     finally:
         os.environ.__class__ = plain_class
@@ -163,6 +163,13 @@ def has_used_accelerator() -> bool:
         # torch can tell this only in a forked child, which answers by its exit status.
         os._exit((torch.cuda._is_in_bad_fork() and not lacks_driver) or torch.xpu._is_in_bad_fork())
     return os.waitpid(process, 0)[1] != 0
+
+
+def _import_names(names: Sequence[str]) -> None:
+    has_libraries = not all(name.startswith("elaswave.") for name in names)
+    with answering_capability() if has_libraries else contextlib.nullcontext():
+        for name in names:
+            _import_name(name)
 
 
 def _import_name(name: str) -> None:
@@ -298,8 +305,7 @@ class ForkServerLoop:
             and not any(affects_imports(name, self._variables_read) for name in setup["script_variables"])
         )
         with bootstrap.without_garbage_collection():
-            for name in setup["extra_modules"]:
-                _import_name(name)
+            _import_names(setup["extra_modules"])
             gc.freeze()
         for finalizer in [*weakref.finalize._registry]:  # type: ignore[attr-defined]
             if (registration := finalizer.peek()) and registration[1].__module__ == "torch.library":

@@ -232,6 +232,8 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
         yield from MODEL_IMPORTS.get(config.model.name, ())
         if config.training.activation_checkpointing:
             yield COMPILER
+        if config.training.precision == "fp8":
+            yield "torchao.float8"
         if names_user_code(config):
             yield SANDBOX_ENTRY
 

@@ -108,6 +108,8 @@ NOT_RELIED_ON = {
     "script/variables/names.py": "_contextlib _utils _VariableFunctions",
     "script/data/own_iteration.py": "_get_iterator",
     "launch/worker/gpu_gate.py": "_get_device_properties",
+    "launch/agent/gpu_questions.py": "_get_device_properties",
+    "base/log.py": "_pytree",
     "launch/worker/import_hooks.py": "_io",
     "state/numerics/exemptions.py": (
         "_ctc_loss _adaptive_avg_pool2d _adaptive_avg_pool3d _upsample_bilinear2d_aa _upsample_bicubic2d_aa "
