@@ -66,7 +66,7 @@ class Machine:
         return {
             "LD_PRELOAD": str(driver),
             "LD_LIBRARY_PATH": str(driver.parent),
-            "PYTHONPATH": os.pathsep.join(map(str, (*self.packages, HERE / "site", TESTS))),
+            "PYTHONPATH": os.pathsep.join(map(str, (*self.packages, HERE / "site", TESTS.parent, TESTS))),
             "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(self.gpus))),
             "HF_HUB_OFFLINE": "1",
             "TORCH_COMPILE_DISABLE": "1",  # it would write kernels in Triton

@@ -82,6 +82,8 @@ def with_cuda_types(name, operation):
     """Some CUDA kernels take types that the CPU's don't."""
     if name in ("mm", "bmm", "addmm") and operation._overloadname in ("dtype", "dtype_out"):
         return lambda *values, **options: getattr(torch, name)(*(x.to(values[-1]) for x in values[:-1]), **options)
+    if name == "_scaled_mm":
+        return scaled_product
     if operation._overloadname != "default":
         return operation
     if name in ("_softmax", "_log_softmax"):
@@ -93,6 +95,14 @@ def with_cuda_types(name, operation):
     if name == "histc":
         return lambda x, *bins: operation(x.double(), *bins).to(x.dtype)
     return operation
+
+
+def scaled_product(a, b, scale_a, scale_b, bias=None, scale_result=None, out_dtype=None, use_fast_accum=False):
+    """Takes only the sizes and layouts that cuBLAS does."""
+    if b.shape[0] % 16 or b.shape[1] % 16 or a.stride(1) != 1 or b.stride(0) != 1:
+        raise RuntimeError(f"cuBLAS has no float8 product of {a.shape} by {b.shape}, strides {a.stride(), b.stride()}")
+    driver.stand_in_log(b"float8-product", 0)
+    return ((a.float() * scale_a) @ (b.float() * scale_b)).to(out_dtype)
 
 
 def count_copies(targets, sources):
