@@ -135,6 +135,7 @@ class _LayerTrial(NamedTuple):
     def compared_output(self, x: Any) -> Any:
         """Return the whole layer's output; raise ConfigError if its shards give another in all attempts."""
         layer = self.layer.eval()
+        refusals = []
         for _ in range(ATTEMPTS):
             for weight in (*layer.parameters(), *marked(layer, FROZEN).values()):
                 spread = weight.shape[-1] ** -0.5 if weight.dim() > 1 else 0.1  # small values would hide a wrong plan
@@ -142,7 +143,8 @@ class _LayerTrial(NamedTuple):
             expected = layer(cast(x, torch.float32))  # before the copies, as the first call may install hooks
             if (refusal := self._refusal(x, expected)) is None:
                 return expected
-        raise refusal
+            refusals.append(refusal)
+        raise refusals[-1]
 
     def _refusal(self, x: Any, expected: Any) -> ConfigError | None:
         """Return the error for a layer whose shards don't compute what they should; `expected` is its own output."""
