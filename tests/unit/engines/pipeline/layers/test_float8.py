@@ -131,6 +131,7 @@ def test_a_script_trains_as_in_bf16_and_no_setting_of_the_passes_changes_a_bit()
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore::DeprecationWarning")  # within the compiler
 def test_compiled_layers_train_alike_and_keep_their_bits_when_recomputed():
     words = "--training.precision=fp8", "--training.compile=true"
     losses = losses_of(*words)
