@@ -41,10 +41,12 @@ def weights_of(layers: Layers) -> Named:
     return {weight.stored_name: flat[weight.start : weight.stop].view(weight.shape) for weight in table.parameters}
 
 
-def prepared(layers: Layers, number: int, dtype: torch.dtype, compiler: Any = None) -> nn.Module:
+def prepared(layers: Layers, number: int, dtype: torch.dtype, converter: Any = None, compiler: Any = None) -> nn.Module:
     head = deferred_head(layers, getattr(layers, "group", None) or ModelParallelGroup())
     model, name, sharder = layers.model.architecture, layers.names[number], layers.sharder(number)
-    options = LayerOptions(model=model, name=name, dtype=dtype, sharder=sharder, compiler=compiler, head=head)
+    options = LayerOptions(
+        model=model, name=name, dtype=dtype, converter=converter, sharder=sharder, compiler=compiler, head=head
+    )
     return prepare_layer(layers.build_for_computation(number, dtype), options)
 
 
@@ -62,6 +64,7 @@ class Group:
         *,
         loss: Any = None,
         dtype: torch.dtype = torch.float32,
+        converter: Any = None,
         compiler: Any = None,
     ) -> None:
         whole = Layers(model, seed=0, loss=loss)
@@ -75,7 +78,7 @@ class Group:
         self._uses: list[tuple[str, nn.Parameter]] = []
         for rank, layers in enumerate(self.ranks):
             layers.enter(rank)
-            self.stacks.append([prepared(layers, number, dtype, compiler) for number in range(layers.num_layers)])
+            self.stacks.append([prepared(layers, n, dtype, converter, compiler) for n in range(layers.num_layers)])
             for number, layer in enumerate(self.stacks[-1]):
                 for name, index in layers.parameter_table.of_layer(number):
                     stored_name = layers.parameter_table.parameters[index].stored_name

@@ -51,6 +51,14 @@ class Head(Protocol):
     def wrappers(self, layer: nn.Module, options: LayerOptions) -> Wrappers: ...
 
 
+class Converter(Protocol):
+    """Converts the block in a layer; see `conversion`."""
+
+    def apply_function(self, name: str, layer: nn.Module) -> None: ...
+
+    def use_float8(self, name: str, layer: nn.Module) -> Wrappers: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LayerOptions:
     """What transforms know about one layer of a `model`. A transform whose option is None does nothing.
@@ -63,6 +71,7 @@ class LayerOptions:
     model: PipelineModel | None = None
     name: str = ""
     dtype: torch.dtype = torch.float32
+    converter: Converter | None = None
     sharder: Sharder | None = None
     compiler: Compiler | None = None
     head: Head | None = None
@@ -71,6 +80,17 @@ class LayerOptions:
 
 
 Transform = Callable[[nn.Module, LayerOptions], Wrappers | None]
+
+
+def convert(layer: nn.Module, options: LayerOptions) -> None:
+    """Apply the function of `training.convert`, which sees the block as the model has made it."""
+    if options.converter is not None:
+        options.converter.apply_function(options.name, layer)
+
+
+def use_float8(layer: nn.Module, options: LayerOptions) -> Wrappers:
+    """Give a block's linear modules another product. They are no plain ones then, so later transforms keep it."""
+    return () if options.converter is None else options.converter.use_float8(options.name, layer)
 
 
 def defer_row_biases(layer: nn.Module, options: LayerOptions) -> Wrappers:
@@ -119,10 +139,11 @@ def protect_embeddings(layer: nn.Module, options: LayerOptions) -> Wrappers:
 
 
 TRANSFORMS: list[Transform] = [
+    convert,
+    use_float8,
     defer_row_biases,
     split_backward,
     defer_logits,
-    # A conversion of linear modules, as to another precision, goes here: around their products, inside collectives.
     shard,
     cast_to_precision,
     compile_block,

@@ -59,6 +59,16 @@ def _map_hidden(move: Move, value: Any) -> Any:
     return (move(value[0]), *value[1:]) if isinstance(value, tuple) else move(value)
 
 
+def _without_bias(linear: nn.Linear, forward: Forward, x: torch.Tensor) -> torch.Tensor:
+    """Run the own code of a linear module while it has no bias."""
+    table: dict[str, Any] = linear._parameters if "bias" in linear._parameters else linear._buffers
+    bias, table["bias"] = table["bias"], None
+    try:
+        return forward(x)
+    finally:
+        table["bias"] = bias
+
+
 class _BlockOnShard(nn.Module):
     """Replaces a block in its shell: calls it with the sequence shard, while the shell sees a full-size stand-in.
 

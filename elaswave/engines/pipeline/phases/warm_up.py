@@ -64,10 +64,10 @@ class WarmUp:
     """The warm-ups of one worker. They leave no trace in its layers, sums, generators or measurements."""
 
     def __init__(self, member: Member, parts: Parts) -> None:
-        assert parts.held.compiler is not None
+        assert parts.held.options.compiler is not None
         self._member = member
         self._parts = parts
-        self._compiler = parts.held.compiler
+        self._compiler = parts.held.options.compiler
         self._batches = [Samples.of(parts.batches.ids(1, 0))]  # for which the job has compiled
         self._reported: list[Samples] = []  # by all members with the last commit
         self._done: dict[int, int] = {}  # by rank in the group, with how many of them this worker has warmed up
@@ -157,7 +157,7 @@ class WarmUp:
         batches = copy.copy(parts.batches)
         vars(batches)["ids"] = lambda step, micro_batch: ids
         meters = Meters(parts.layers.num_layers)
-        blank = connect_parts(self._member.config, parts.layers, parts.group, batches, meters, self._compiler)
+        blank = connect_parts(self._member.config, parts.layers, parts.group, batches, meters, parts.held.options)
         if not is_of_product(getattr(parts.layers.whole.loss_sum, "__module__", None)):
             blank.stage.loss = Loss(_sum_of_outputs)  # a script's loss isn't compiled, and must see no blank outputs
         if parts.held.device != CPU:
