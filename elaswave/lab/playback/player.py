@@ -9,7 +9,8 @@ are played against each other: they meet in messages and agreements.
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
 from itertools import product
 from typing import NamedTuple
 
@@ -38,6 +39,18 @@ FAIR_SHARE = 0.5  # of the links, which an exchange over the network takes at mo
 WAKE_S = 2e-5  # until a host that has waited goes on
 
 
+class Part(StrEnum):
+    """What the processors of a pipeline's busiest stage spend a step on. The parts add up to the step."""
+
+    PRODUCTS = "products"
+    ATTENTION = "attention"
+    SMALL_KERNELS = "small kernels"
+    EXCHANGES = "exchanges"  # for which a pass waits, and what they slow its kernels down
+    HOST = "host"  # for which a pass waits
+    BUBBLE = "bubble"  # between passes, and while only other stages compute theirs
+    TAIL = "tail"  # from the last pass of all stages to the first one of the next step
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Played:
     """The times and counts of the last complete step of a trace.
@@ -46,17 +59,20 @@ class Played:
         kernels_s: how long the processors are busy in the step; for the rest they wait for exchanges or for the host.
         host_s: how long the host is busy in the step with Python, calls of torch and launches.
         seconds_by_name: what the operations of each name take, whether or not something hides them.
+        memory_bytes: the most that the tensors on any stage's device take.
     """
 
     step_s: float
     kernels_s: float
-    host_s: float
-    python_calls: float
-    launches: float
-    host_waits: float
-    agreements: float
-    exchanged_bytes: float
-    seconds_by_name: dict[str, float]
+    host_s: float = 0.0
+    python_calls: float = 0.0
+    launches: float = 0.0
+    host_waits: float = 0.0
+    agreements: float = 0.0
+    exchanged_bytes: float = 0.0
+    seconds_by_name: dict[str, float] = field(default_factory=dict)
+    seconds_by_part: dict[str, float] = field(default_factory=dict)
+    memory_bytes: float = 0.0
 
 
 def _flops_per_s(operation: Operation, speeds: Speeds) -> float:

@@ -26,6 +26,7 @@ class Shape:
     experts: int = 0
     active_experts: int = 0
     wider_heads: int = 1  # how many times the width all heads have together
+    has_head_norms: bool = False  # of queries and keys, as in Qwen3
 
     @property
     def head_width(self) -> int:
@@ -38,6 +39,7 @@ SHAPES = {
     "7B": Shape(width=4096, layers=32, heads=32, key_heads=32, inner_width=11_008, vocabulary=32_000),
     "8B": Shape(width=4096, layers=32, heads=32, key_heads=8, inner_width=14_336, vocabulary=128_256),
     "70B": Shape(width=8192, layers=80, heads=64, key_heads=8, inner_width=28_672, vocabulary=128_256),
+    "405B": Shape(width=16_384, layers=126, heads=128, key_heads=16, inner_width=53_248, vocabulary=128_256),
 }
 SHAPES["tiny-experts"] = replace(SHAPES["tiny"], layers=2, experts=8, active_experts=2)
 SHAPES["8x7B"] = replace(SHAPES["8B"], vocabulary=32_000, experts=8, active_experts=2)  # of Mixtral
@@ -51,6 +53,7 @@ SHAPES["30B-A3B"] = Shape(  # of Qwen3
     experts=128,
     active_experts=8,
     wider_heads=2,
+    has_head_norms=True,
 )
 
 
@@ -58,7 +61,7 @@ class Recompute(StrEnum):
     """What the backward pass computes again, to save memory."""
 
     NONE = "none"
-    SELECTIVE = "selective"  # all but attention and every second matrix product
+    SELECTIVE = "selective"  # all but attention and, outside of pipelines, every second matrix product
     FULL = "full"
 
 
@@ -74,7 +77,11 @@ class Setup:
         has_trainer: the loop is that of transformers' Trainer; else the script's own.
         has_mask: attention gets a mask, as for padded or packed batches.
         stages: above 1, the workers form pipelines of so many stages, and `batches` are each worker's micro-batches.
-        optimizer: the `optimizer.name` of ElasWave's pipeline; the plain one has AdamW.
+        virtual_stages: the chunks of the model that each stage computes.
+        is_packed: a pipeline's samples have several documents; see `documents`.
+        is_compiled: ElasWave's pipeline has `training.compile`.
+        recomputed_share: of a pipeline's layers, to which `recompute` applies.
+        optimizer: the `optimizer.name` of ElasWave's pipeline; Megatron has AdamW.
         rank: that of the worker whose trace is played.
     """
 
@@ -93,6 +100,10 @@ class Setup:
     cp: int = 1
     ep: int = 1
     stages: int = 1
+    virtual_stages: int = 1
+    is_packed: bool = False
+    is_compiled: bool = False
+    recomputed_share: float = 1.0
     optimizer: str = "adamw"
     rank: int = 0
 
