@@ -1,4 +1,4 @@
-"""What a healthy step would cost on GPUs against plain FSDP2, DDP or 1F1B: real code is recorded, and played back.
+"""What a healthy step would cost on GPUs against plain FSDP2, DDP or Megatron: real code is recorded, and played back.
 
 A model trains for three steps on tensors without memory. Every kernel, copy, collective, wait and call of Python is
 recorded, and played back at the speeds that `--help` lists:
@@ -9,7 +9,9 @@ recorded, and played back at the speeds that `--help` lists:
     elaswave bench native --model 7B --batch-size 1 --mask     # padded or packed batches
     elaswave bench native --model 8B --workers 64 --tp 4 --cp 2
     elaswave bench native --model 30B-A3B --workers 64 --ep 8  # a mixture of experts
-    elaswave bench native --stages 4                           # pipelines, beside a plain 1F1B
+    elaswave bench native --stages                             # three packed pipelines on 64 H100, beside Megatron
+    elaswave bench native --stages --model 70B                 # one of these
+    elaswave bench native --stages --published                 # that baseline beside NVIDIA's step times
     elaswave bench native --model 7B --stages 4 --tp 2 --workers 16 --batches 32 --batch-size 1 --recompute none
 
 `METHOD` and `PIPELINE_METHOD` say what is recorded and what is modelled. `playback.setup.Speeds` has the rates and
@@ -43,7 +45,6 @@ Llama 3 8B; `--published` shows that.
 
 import argparse
 import json
-import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
@@ -56,7 +57,9 @@ from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench.harness.jobs import run_python
 from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, spread, summary
 from elaswave.lab.bench.parts import agreement
-from elaswave.lab.playback.player import Played
+from elaswave.lab.playback import megatron
+from elaswave.lab.playback.player import Part, Played
+from elaswave.lab.playback.published_runs import H100_SPEEDS, RUNS, TOLERANCE
 from elaswave.lab.playback.setup import ASSUMED, PLAIN, SHAPES, TOTAL_OVERHEAD, Recompute, Setup, Speeds
 from elaswave.lab.playback.trace import Kind
 from elaswave.lab.simulator.agreement import LEVEL_S, PER_WORKER_S
@@ -72,7 +75,9 @@ GOALS_ON_ONE_NODE = {Numerics.FAST: 1.02, Numerics.EXACT: 1.04}  # beside FSDP2 
 GOALS_ON_NODES = {Numerics.FAST: 1.04, Numerics.EXACT: 1.08}
 GOAL_OF_GROUPS = 1.10  # with model parallelism, at equal attention
 GOALS_UP_TO_WORKERS = 64
-GOALS_OF_PIPELINES = {Numerics.FAST: 1.05, Numerics.EXACT: 1.10}  # beside 1F1B, with FlashAttention-3
+GOALS_OF_PIPELINES = {Numerics.FAST: 1.01, Numerics.EXACT: 1.05, Numerics.COMPACT: 1.05}  # with FlashAttention-3
+MEGATRON = "Megatron"
+OWN_STAGES = 0  # `--stages` without a number: each usual pipeline has its own
 FLASH_ATTENTION_3 = "FlashAttention-3"
 WITH_GOALS = EQUAL_ATTENTION, PCIE_4, SLOW_HOST = "equal attention", "and PCIe 4", "and a slow host"
 SHORT_BATCHES = Setup(model="7B", workers=8, batches=3, batch_size=1, sequence_length=4096, recompute=Recompute.NONE)
@@ -87,8 +92,12 @@ MODEL_PARALLEL = (  # a GPU has as many tokens as in the last of these
     Setup(model="8B", workers=64, tp=8, batch_size=16),
     Setup(model="30B-A3B", workers=64, ep=8, batch_size=4, sequence_length=4096, recompute=Recompute.FULL),
 )
-PIPELINE = replace(SHORT_BATCHES, batches=32)
-PIPELINE_REPLICAS = 2, 8
+PACKED = Setup(model="", workers=64, batch_size=1, recompute=Recompute.NONE, is_packed=True, is_compiled=True)
+PIPELINES = {  # with 1,024, 128 and 512 sequences in a step
+    "8B": replace(PACKED, model="8B", stages=2, virtual_stages=2, tp=2, batches=64),
+    "70B": replace(PACKED, model="70B", stages=4, virtual_stages=4, tp=8, batches=64),
+    "30B-A3B": replace(PACKED, model="30B-A3B", stages=4, virtual_stages=2, tp=2, ep=8, batches=64),
+}
 H100 = Speeds(  # with 2.4 TB/s and 500 W
     product_flops=520e12, attention_flops=380e12, attention_backward_flops=380e12, device_speed=2.1e12
 )
@@ -122,7 +131,7 @@ METHOD = (
     "networks; or for memory and recoveries, which `elaswave plan --model-parameters` estimates.",
 )
 PIPELINE_METHOD = (
-    "Nothing has run on a GPU. Recorded, on tensors without memory: each stage of the first pipeline, with the Llama "
+    "Nothing has run on a GPU. Recorded, on tensors without memory: each stage of the first pipeline, with the model "
     "of transformers and all that ElasWave does in its main thread, down to its calls of NCCL. That includes the "
     "snapshots: their gradients' exchange, and their holders' optimizer steps with the trips through the device. The "
     "played step is one of those in which a thread scrubs them. The figures are those of the busiest stage.",
@@ -130,17 +139,17 @@ PIPELINE_METHOD = (
     "pass over its tensors; Python's time, from the number of its calls; numpy's, from the bytes that it gets; the "
     "other pipelines, which do the same at the same time. A message starts when both stages have come to it. PCIe "
     "serves whole copies, in the order in which they become ready.",
-    "1F1B is a formula: the recorded kernels of the same layers with cuDNN's attention, gradients that are added in "
-    "bfloat16, a fused AdamW, and a gather over NVLink. It pays nothing for its host, reduction or clipping. Fused "
-    "kernels, as Megatron has, would make it faster. So would sending an input's gradient before those of the weights "
-    "are computed, as ElasWave does, which offsets some of its cost. Its counts are of its passes alone.",
-    "With --tp or --ep, each group's first worker is recorded, with its exchanges. 1F1B then has torchtitan's "
-    "exchanges and experts, with sequence parallelism and a divided vocabulary, and hides none of these exchanges. A "
-    "model with experts is a Mixtral, whose router gives all of them equally many tokens.",
-    "The whole price has torch's own deterministic attention. FlashAttention-3 counts only if the job activates it.",
-    "Left out: contention for Python's lock; the bandwidth of the host's memory, and of PCIe "
-    "switches that GPUs share; the delay of the messages' headers; the processors that NCCL takes while it waits; "
-    "padded or packed batches; loading data; checkpoints; stragglers. Don't trust differences below 2 %.",
+    "Three micro-batches of each stage are recorded, and the passes of the others repeat the second one's, with their "
+    "own documents; --every-pass records all. Compiled layers run inductor's graphs, whose fusion is modelled. With "
+    "--tp or --ep, each group's first worker is recorded. Routers give all experts equally many tokens.",
+    "Megatron is a formula at the same speeds, in the fastest layout that fits an H100: fused kernels, attention by "
+    "documents, and exchanges beside products. It never waits for its host. --published compares it with real steps.",
+    "The whole price has torch's own deterministic attention. FlashAttention-3 counts only if the job activates it, "
+    "and then has the rates of Megatron's attention. The figures and the parts of a step are those with it.",
+    "Left out: contention for Python's lock; the bandwidth of the host's memory, and of PCIe switches that GPUs "
+    "share; the delay of the messages' headers; the processors that NCCL takes while it waits; that small products "
+    "and short documents reach lower rates; that other workers have other documents; the allocator's waste; loading "
+    "data; checkpoints; stragglers. Don't trust differences below 2 %.",
 )
 
 
@@ -159,13 +168,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("batch_size", "sequences in a batch"),
         ("sequence_length", "tokens of a sequence"),
         ("copies", "snapshot.copies"),
+        ("virtual_stages", "chunks of the model in each stage"),
     ):
         value = getattr(default, name)
         parser.add_argument(_option(name), type=int, default=value, metavar="N", help=f"{about} (default {value})")
     add_degrees(parser)
-    about = "play pipelines of N stages, with --batches each (without --model: 2 and 8 pipelines of the 7B, with 32)"
-    parser.add_argument("--stages", type=int, default=default.stages, metavar="N", help=about)
-    about = "of ElasWave's pipelines; the plain one keeps AdamW"
+    about = f"play pipelines of N stages, with --batches each; without N or --model, the usual {', '.join(PIPELINES)}"
+    parser.add_argument("--stages", type=int, nargs="?", const=OWN_STAGES, default=1, metavar="N", help=about)
+    parser.add_argument("--unpacked", action="store_true", help="each sample of a pipeline is one document")
+    parser.add_argument("--eager", action="store_true", help="ElasWave's pipelines don't compile their layers")
+    parser.add_argument("--every-pass", action="store_true", help="record all micro-batches of a pipeline, slowly")
+    about = "of a pipeline's layers, to which --recompute applies (default 1)"
+    parser.add_argument("--recomputed-share", type=float, default=1.0, metavar="X", help=about)
+    about = "of ElasWave's pipelines; Megatron keeps AdamW"
     parser.add_argument("--optimizer", choices=("adamw", "muon"), default=default.optimizer, help=about)
     about = "without --model: three jobs with tensor or expert parallelism, in place of the usual ones"
     parser.add_argument("--model-parallel", action="store_true", help=about)
@@ -177,13 +192,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--numerics", nargs="+", type=Numerics, default=usual, metavar="KIND", help=about)
     parser.add_argument("--trainer", action="store_true", help="train with the Trainer of transformers, on both sides")
     parser.add_argument("--mask", action="store_true", help="attention gets a mask, as for padded or packed batches")
-    about = "play plain FSDP2 beside figures that torchtitan has published, instead"
+    about = "play plain FSDP2 beside figures that torchtitan has published, instead; with --stages, Megatron"
     parser.add_argument("--published", action="store_true", help=about)
     about = "measure on this machine what an agreement of the workers costs, instead"
     parser.add_argument("--measure-agreement", action="store_true", help=about)
     for speed in ASSUMED:
-        about = f"assumed: {speed.metadata['about']} (default {speed.default:g})".replace("%", "%%")
-        parser.add_argument(_option(speed.name), type=_parse_speed, default=speed.default, metavar="X", help=about)
+        of_h100 = getattr(H100_SPEEDS, speed.name)
+        defaults = f"{speed.default:g}" + (f"; with --stages {of_h100:g}" if of_h100 != speed.default else "")
+        about = f"assumed: {speed.metadata['about']} (default {defaults})".replace("%", "%%")
+        parser.add_argument(_option(speed.name), type=_parse_speed, metavar="X", help=about)
 
 
 def _option(name: str) -> str:
@@ -203,8 +220,11 @@ def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds on two cores."""
     if arguments.measure_agreement:
         return 10
-    setups = 1 if arguments.model else len(PIPELINE_REPLICAS if arguments.stages > 1 else STANDARD)
-    return RECORDING_S * setups * (1 + arguments.stages * len(arguments.numerics))
+    if arguments.stages == 1:
+        return RECORDING_S * (1 if arguments.model else len(STANDARD)) * (1 + len(arguments.numerics))
+    usual = [setup for name, setup in PIPELINES.items() if arguments.model in (None, name)]
+    stages = sum(arguments.stages or setup.stages for setup in usual) or arguments.stages
+    return 1 if arguments.published else RECORDING_S * stages * len(arguments.numerics)
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -218,42 +238,60 @@ def run(arguments: argparse.Namespace) -> Result:
         return Result(bench="native", config={}, contenders=summary(figures), compact=True)
     if arguments.optimizer != "adamw" and arguments.stages == 1:
         raise ConfigError("--optimizer", arguments.optimizer, "needs --stages")
-    speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in ASSUMED})
-    setups = [_setup_of(arguments)] if arguments.model else _standard_setups(arguments)
+    is_pipeline = arguments.stages != 1
+    given = {speed.name: value for speed in ASSUMED if (value := getattr(arguments, speed.name)) is not None}
+    speeds = replace(H100_SPEEDS if is_pipeline else Speeds(), **given)
+    is_usual = not arguments.model or arguments.stages == OWN_STAGES
+    setups = _standard_setups(arguments) if is_usual else [_setup_of(arguments)]
     result = Result(
         bench="native",
         config={"speeds": asdict(speeds), "setups": [*map(asdict, setups)]},
         compact=True,
         ratio_metric="agreement" if arguments.published else "step_ms",
-        words={name: f"{name} (modelled)" for name in (*Numerics, "FSDP2", "DDP", "1F1B", "played")},
+        words={name: f"{name} (modelled)" for name in (*Numerics, "FSDP2", "DDP", MEGATRON, "played")},
     )
     PROGRESS.partial_result = lambda: result
     if arguments.published:
-        _compare_with_published(result)
+        if is_pipeline:
+            _compare_megatron_with_published(result, speeds)
+        else:
+            _compare_with_published(result)
         return result
-    is_pipeline = arguments.stages > 1
     conditions = pipeline_conditions_of(speeds) if is_pipeline else conditions_of(speeds)
     conditions = {TOTAL_OVERHEAD: speeds} if arguments.mask else conditions  # no other kernel takes a mask
     for setup in setups:
-        PROGRESS.report(f"recording {_title(setup)}: {', '.join([PLAIN, *arguments.numerics])}")
-        add_estimates(result, setup, record_and_play(setup, conditions, [PLAIN, *arguments.numerics]))
+        contenders = [*arguments.numerics] if is_pipeline else [PLAIN, *arguments.numerics]
+        PROGRESS.report(f"recording {_title(setup)}: {', '.join(contenders)}")
+        estimates = record_and_play(setup, conditions, contenders)
+        if is_pipeline:
+            layout = megatron.best_layout(setup, speeds)
+            result.notes.append(f"{_title(setup)}: the layout of {MEGATRON} is {layout}")
+            estimates = {PLAIN: {name: megatron.play(layout, each) for name, each in conditions.items()}} | estimates
+        add_estimates(result, setup, estimates)
     assumed = " ".join(f"{_option(speed.name)} {getattr(speeds, speed.name):g}" for speed in ASSUMED)
     result.notes += [*(PIPELINE_METHOD if is_pipeline else METHOD), f"Assumed: {assumed}"]
     return result
 
 
 def _standard_setups(arguments: argparse.Namespace) -> list[Setup]:
-    """Return the setups to play when no model is named. Raises ConfigError for a degree of parallelism without one."""
+    """Return the usual setups. Raises ConfigError for a degree of parallelism, which these have of their own."""
     for name in DEGREES:
         if getattr(arguments, name) != 1:
-            raise ConfigError(_option(name), getattr(arguments, name), "needs --model")
-    if (stages := arguments.stages) != 1:
-        pipeline = replace(
-            PIPELINE, stages=stages, copies=arguments.copies, optimizer=arguments.optimizer, has_mask=arguments.mask
-        )
-        return [_checked_pipeline(replace(pipeline, workers=stages * replicas)) for replicas in PIPELINE_REPLICAS]
+            raise ConfigError(_option(name), getattr(arguments, name), "needs --model, and a number after any --stages")
+    if arguments.stages != 1:
+        if arguments.model not in (None, *PIPELINES):
+            raise ConfigError(
+                "--model", arguments.model, f"give a number of --stages, or one of {', '.join(PIPELINES)}"
+            )
+        usual = [setup for name, setup in PIPELINES.items() if arguments.model in (None, name)]
+        return [_checked_pipeline(_in_stages(setup, arguments.stages), arguments) for setup in usual]
     setups = MODEL_PARALLEL if arguments.model_parallel else STANDARD
     return [replace(setup, copies=arguments.copies, has_mask=arguments.mask) for setup in setups]
+
+
+def _in_stages(setup: Setup, stages: int) -> Setup:
+    """Return a usual pipeline with the same global batch in so many stages."""
+    return replace(setup, stages=stages, batches=setup.batches * stages // setup.stages) if stages else setup
 
 
 def _setup_of(arguments: argparse.Namespace) -> Setup:
@@ -275,31 +313,43 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
         has_mask=arguments.mask,
         copies=arguments.copies,
         stages=arguments.stages,
-        optimizer=arguments.optimizer,
+        virtual_stages=arguments.virtual_stages,
+        recomputed_share=arguments.recomputed_share,
         **counts,
         **degrees_of(arguments, arguments.workers, "--workers"),
     )
     _check_layout(setup)
-    return setup if setup.stages == 1 else _checked_pipeline(setup)
+    return setup if setup.stages == 1 else _checked_pipeline(setup, arguments)
 
 
-def _checked_pipeline(setup: Setup) -> Setup:
-    """Return the setup of a pipeline. Raises ConfigError or BenchError if it can't be played."""
-    shape = SHAPES[setup.model]
+def _checked_pipeline(setup: Setup, arguments: argparse.Namespace) -> Setup:
+    """Return the setup of a pipeline with the options that all take. Raises an error if it can't be played."""
+    layers = SHAPES[setup.model].layers
     if setup.per_node % setup.group_size:
         raise ConfigError(
             "--per-node", setup.per_node, f"give a multiple of {setup.group_size}: a group is on one host"
         )
-    if setup.stages < 1 or math.gcd(setup.workers // setup.group_size, shape.layers) % setup.stages:
-        why = f"must divide the {setup.workers // setup.group_size} workers or groups, and the {shape.layers} layers"
+    if not 0 < setup.stages <= layers or setup.workers // setup.group_size % setup.stages:
+        why = f"must divide the {setup.workers // setup.group_size} workers or groups, and not exceed {layers} layers"
         raise ConfigError("--stages", setup.stages, why)
-    if setup.cp > 1 or setup.has_trainer or setup.has_mask or not setup.is_sharded:
+    if not 0 < setup.virtual_stages <= layers // setup.stages:
+        raise ConfigError("--virtual-stages", setup.virtual_stages, f"give 1 to {layers // setup.stages}")
+    if setup.virtual_stages > 1 and setup.batches % setup.stages:
+        raise ConfigError("--batches", setup.batches, f"with --virtual-stages, give a multiple of {setup.stages}")
+    if not 0 <= setup.recomputed_share <= 1:
+        raise ConfigError("--recomputed-share", setup.recomputed_share, "give a share from 0 to 1")
+    if setup.cp > 1 or arguments.trainer or arguments.mask or arguments.whole:
         raise BenchError("--stages is played without --mask, --cp, --trainer and --whole")
-    if setup.recompute is not Recompute.NONE:
-        raise BenchError("--stages is played with --recompute none")
     if find_spec("transformers") is None:
         raise BenchError("--stages needs transformers: pip install '.[transformers]'")
-    return setup
+    return replace(
+        setup,
+        copies=arguments.copies,
+        optimizer=arguments.optimizer,
+        is_packed=not arguments.unpacked,
+        is_compiled=not arguments.eager,
+        records_every_pass=arguments.every_pass,
+    )
 
 
 def _check_layout(setup: Setup) -> None:
@@ -337,7 +387,7 @@ def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
 
 def pipeline_conditions_of(speeds: Speeds) -> dict[str, Speeds]:
     """Return by name the variants of the assumed speeds under which a pipeline is played."""
-    flash = speeds.with_flash_attention_3()
+    flash = speeds.with_equal_attention()  # its published rates are higher, but Megatron could take it, too
     return {
         TOTAL_OVERHEAD: speeds,
         FLASH_ATTENTION_3: flash,
@@ -379,10 +429,10 @@ def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
     """Return the target for our step time, as a multiple of plain torch's; None without one."""
     if plain_step_s < GOALS_FROM_S or setup.workers > GOALS_UP_TO_WORKERS or setup.has_mask:
         return None
+    if setup.stages > 1:
+        return GOALS_OF_PIPELINES[Numerics(numerics)]
     if setup.is_model_parallel:
         return GOAL_OF_GROUPS
-    if setup.stages > 1:
-        return GOALS_OF_PIPELINES.get(Numerics(numerics))
     goals = GOALS_ON_ONE_NODE if setup.workers <= setup.per_node else GOALS_ON_NODES
     return goals.get(Numerics(numerics))
 
@@ -397,12 +447,17 @@ def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[
         result.notes.append(f"{title} is {BEYOND_LIMIT}: a real job would be refused")
     baseline = "FSDP2" if setup.is_sharded else "DDP"
     with_goal = [EQUAL_ATTENTION] if setup.is_model_parallel else WITH_GOALS
+    shown = TOTAL_OVERHEAD
     if setup.stages > 1:
-        baseline = "1F1B"
-        with_goal = [FLASH_ATTENTION_3]
+        baseline, with_goal, shown = MEGATRON, [FLASH_ATTENTION_3], FLASH_ATTENTION_3
+    names = {contender: baseline if contender == PLAIN else contender for contender in estimates}
+    if setup.stages > 1:
+        result.contenders |= summary(
+            {f"{title}, parts: {names[one]}": _parts_of(steps[shown]) for one, steps in estimates.items()}
+        )
     for contender, steps in estimates.items():
-        name = f"{title}: {baseline if contender == PLAIN else contender}"
-        result.contenders |= summary({name: _figures_of(steps[TOTAL_OVERHEAD])})
+        if steps[shown].launches:  # a formula has no counts
+            result.contenders |= summary({f"{title}: {names[contender]}": _figures_of(steps[shown])})
     plain = estimates[PLAIN]
     for contender, steps in estimates.items():
         if contender == PLAIN:
@@ -413,8 +468,20 @@ def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[
         result.ratios[name] = spread(ratios[TOTAL_OVERHEAD])
         if (goal := goal_of(setup, contender, plain[TOTAL_OVERHEAD].step_s)) is not None:
             result.targets += [at_most(f"{name}, {condition}", ratios[condition], goal) for condition in with_goal]
-        additions = _largest_additions(steps[TOTAL_OVERHEAD], plain[TOTAL_OVERHEAD])
-        result.notes.append(f"{title}, {contender}, beyond {baseline}, hidden or not: {additions}")
+        step = steps[shown]
+        if setup.stages > 1:
+            result.notes.append(f"{title}, {contender}, hidden or not: {_largest(step.seconds_by_name, 4 * NAMED_MAX)}")
+            result.notes.append(f"{title}, {contender}, around the tail: {_largest(step.tail_by_name, 2 * NAMED_MAX)}")
+        else:
+            of_plain = plain[shown].seconds_by_name
+            added_s = {name: took_s - of_plain.get(name, 0.0) for name, took_s in step.seconds_by_name.items()}
+            result.notes.append(f"{title}, {contender}, beyond {baseline}, hidden or not: {_largest(added_s)}")
+
+
+def _parts_of(step: Played) -> dict[str, float]:
+    """Return the milliseconds of a pipeline's step and of its parts, and its memory in gigabytes."""
+    parts = {f"{part.name.lower()}_part_ms": 1e3 * step.seconds_by_part[part] for part in Part}
+    return {"step_ms": 1e3 * step.step_s, **parts, "device_memory_gb": step.memory_bytes / 1e9}
 
 
 def _figures_of(step: Played) -> dict[str, float]:
@@ -433,11 +500,24 @@ def _figures_of(step: Played) -> dict[str, float]:
     }
 
 
-def _largest_additions(step: Played, plain: Played) -> str:
-    """Return a text that names the operations which add most time to `step` beyond the `plain` one, with their ms."""
-    added_s = {name: took_s - plain.seconds_by_name.get(name, 0.0) for name, took_s in step.seconds_by_name.items()}
-    largest = sorted(added_s, key=added_s.__getitem__, reverse=True)[:NAMED_MAX]
-    return ", ".join(f"{name} {1e3 * added_s[name]:.0f} ms" for name in largest)
+def _largest(seconds_by_name: Mapping[str, float], count: int = NAMED_MAX) -> str:
+    """Return a text that names the operations which take most time, with their milliseconds."""
+    largest = sorted(seconds_by_name, key=seconds_by_name.__getitem__, reverse=True)[:count]
+    return ", ".join(f"{name} {1e3 * seconds_by_name[name]:.0f} ms" for name in largest)
+
+
+def _compare_megatron_with_published(result: Result, speeds: Speeds) -> None:
+    """Validate the baseline of pipelines: add its steps to `result`, with those that NVIDIA has measured."""
+    result.config["setups"] = [asdict(published.setup) for published in RUNS.values()]
+    for model, (setup, published_s, source, is_fitted) in RUNS.items():
+        name = f"{model} on {setup.workers} H100" + ("" if is_fitted else ", not fitted")
+        layout = megatron.Layout(setup)
+        step_s = megatron.play(layout, speeds).step_s
+        result.contenders |= summary({name: {"played_step_s": step_s, "published_step_s": published_s}})
+        result.ratios[f"{name}: played / published"] = spread(step_s / published_s)
+        result.targets.append(at_most(f"{name}: relative error", abs(step_s / published_s - 1), TOLERANCE))
+        batch = f"{setup.batches * setup.batches_at_once} sequences of {setup.sequence_length} tokens"
+        result.notes.append(f"{name}: {layout}; {batch}; from {source}")
 
 
 def _compare_with_published(result: Result) -> None:

@@ -23,7 +23,7 @@ def _pairs_in(lengths: tuple[int, ...]) -> int:
 
 @cache
 def _samples(tokens: int) -> list[tuple[int, ...]]:
-    """Return the documents' lengths in each sample of a cycle, which has evenly spaced quantiles of attention's work."""
+    """Return the documents' lengths in each sample of a cycle: evenly spaced quantiles of attention's work."""
     generator = random.Random(0)
     drawn = list[tuple[int, ...]]()
     rest = 0  # of the document that the last sample has cut

@@ -9,8 +9,9 @@ import mmap
 import sys
 from collections.abc import Generator, Hashable, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import torch
 import torch.distributed as dist
@@ -20,7 +21,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
 from elaswave.lab.playback.python_calls import uncounted
-from elaswave.lab.playback.trace import Kind, Trace
+from elaswave.lab.playback.trace import BY_DOCUMENTS, Kind, Trace
 
 DEVICE = torch.device("meta")
 LARGE_BYTES = 1 << 22  # operations on larger tensors of the host are only recorded
@@ -31,6 +32,7 @@ ALLOCATIONS = {"empty", "empty_like", "new_empty", "empty_strided", "new_empty_s
 WITHOUT_KERNEL = {"_unsafe_view", "set_", "resize_", "record_stream", "_wrap_tensor_autograd"}
 WITHOUT_KERNEL |= {"record_grad_output_stream"}
 WRITE_ONLY = {"zero_", "fill_", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full"}
+COMPOSED = {"_c10d_functional", "elaswave"}  # namespaces of operators that call others
 COPIES = {"copy_", "_foreach_copy_"}
 
 
@@ -70,12 +72,14 @@ def _moved_bytes(name: str, arguments: Sequence[Any], result: Any) -> int:
     return bytes_of(arguments) + bytes_of(arguments[0] if name.endswith("_") else result)
 
 
-def _kind_and_flops(name: str, arguments: Sequence[Any]) -> tuple[Kind, float]:
+def _kind_and_flops(name: str, arguments: Sequence[Any], pairs: int) -> tuple[Kind, float]:
     """Return the kind of a kernel and its floating-point operations, which count only for products and attention."""
     if name in ("mm", "bmm", "_grouped_mm"):
         return Kind.PRODUCT, 2.0 * arguments[0].numel() * arguments[1].shape[-1]
     if name in ("addmm", "baddbmm"):
-        return _kind_and_flops("mm", arguments[1:])
+        return _kind_and_flops("mm", arguments[1:], pairs)
+    if name in BY_DOCUMENTS:  # the first argument is (tokens, heads, size)
+        return Kind.ATTENTION, (10.0 if name.endswith("backward") else 4.0) * pairs * math.prod(arguments[0].shape[1:])
     if name.startswith("_scaled_dot_product"):  # of the causal half of all pairs; five products backward, two forward
         is_backward = name.endswith("backward")
         query, key = arguments[1:3] if is_backward else arguments[:2]
@@ -111,20 +115,50 @@ def _placeholder_value(tensor: torch.Tensor) -> float:
     return PLACEHOLDER if tensor.is_floating_point() else 0
 
 
+class Memory:
+    """Counts the bytes that the device's tensors would take, without an allocator's waste."""
+
+    def __init__(self) -> None:
+        self.held_bytes = 0
+        self.peak_bytes = 0
+        self._counted = dict[int, tuple[object, int]]()  # by a storage's id, a weak reference to it and its bytes
+
+    def count(self, result: Any) -> None:
+        """Count the memory of an operation's result from now until it is freed, unless that is counted already."""
+        for storage in (tensor.untyped_storage() for tensor in tensors_in(result) if tensor.is_meta):
+            if id(storage) not in self._counted:
+                self._counted[id(storage)] = ref(storage, partial(self._free, id(storage))), storage.nbytes()
+                self.held_bytes += storage.nbytes()
+        self.peak_bytes = max(self.peak_bytes, self.held_bytes)
+
+    def _free(self, key: int, _: object) -> None:
+        self.held_bytes -= self._counted.pop(key)[1]
+
+
 class KernelRecorder(TorchDispatchMode):
-    """A dispatch mode that writes torch's operations to a trace, and makes up the results of the device."""
+    """A dispatch mode that writes torch's operations to a trace, and makes up the results of the device.
+
+    Attributes:
+        pairs: of a query and a key, in the documents of the present batch; their bounds on the device have no values.
+    """
 
     def __init__(self, trace: Trace) -> None:
         """Create a dispatch mode that appends the kernels of all torch operations to `trace`."""
         super().__init__()
         self._trace = trace
+        self.pairs = 0
+        self.memory = Memory()
         self._is_muted = False
         self._pinned = WeakSet[torch.UntypedStorage]()
         self._results = dict[Hashable, Any]()  # meta results by operation and arguments, as torch infers shapes slowly
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        return False  # nothing is compiled, and torch's guard against that would double the time
+        return False  # the compiler is off within compiled code, and torch's own guard would double the time
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        return True  # or torch would compile nothing within this mode
 
     @contextmanager
     def muted(self) -> Generator[None]:
@@ -142,7 +176,8 @@ class KernelRecorder(TorchDispatchMode):
     ) -> Any:
         """Record each operation that torch dispatches, without counting the recorder's own Python calls.
 
-        Operations on DTensors and functional collectives are first broken down into the plain ones that they run.
+        Operations on DTensors, functional collectives and our own operators are first broken down into the plain ones
+        that they run.
         """
         if DTensor in types:
             self._trace.host_calls += not self._is_muted
@@ -150,9 +185,9 @@ class KernelRecorder(TorchDispatchMode):
         counter = sys.getprofile()  # pauses the call counter inline: calling `uncounted` would itself count
         sys.setprofile(None)
         try:
-            if types or func.namespace != "_c10d_functional" or func.overloadpacket.__name__ in WITHOUT_KERNEL:
+            if types or func.namespace not in COMPOSED or func.overloadpacket.__name__ in WITHOUT_KERNEL:
                 return self._record(func, types, args, dict(kwargs or {}))
-            with self:  # run a collective's generic kernel, as its meta kernel would call no process group
+            with self:  # run the generic kernel, as the meta kernel would only give shapes
                 sys.setprofile(counter)
                 result = func._op_dk(torch.DispatchKey.CompositeExplicitAutograd, *args, **kwargs or {})
                 sys.setprofile(None)
@@ -193,12 +228,13 @@ class KernelRecorder(TorchDispatchMode):
             self._record_collective(name.strip("_"), args)
             return func(*args, **options)
         result = self._result_of(func, name, args, options)
+        self.memory.count(result)
         if self._is_muted:
             return result
         arguments = [*args, *options.values()]
         num_bytes = 0 if name in ALLOCATIONS else _moved_bytes(name, arguments, None if "out" in options else result)
         if num_bytes:
-            kind, flops = _kind_and_flops(name, arguments)
+            kind, flops = _kind_and_flops(name, arguments, self.pairs)
             is_deterministic = kind is Kind.ATTENTION and torch.are_deterministic_algorithms_enabled()
             heads = math.prod(args[0].shape[:2]) if "efficient_attention" in name else 0
             self._trace.launch(kind, name, num_bytes, flops, is_deterministic=is_deterministic, masked_heads=heads)
@@ -223,6 +259,8 @@ class KernelRecorder(TorchDispatchMode):
         schema = func._schema
         if name.endswith("_") and torch.Tag.inplace_view not in func.tags:
             return args[0] if schema.returns else None
+        if isinstance(out := options.get("out"), torch.Tensor) and out.numel():
+            return out
         if schema.is_mutable or name in ALLOCATIONS:
             return func(*args, **options) if schema.returns else None
         key = func, _signature(args), _signature([*options.items()])
@@ -243,6 +281,7 @@ class KernelRecorder(TorchDispatchMode):
         moved = torch.empty(tensor.shape, dtype=options.get("dtype") or tensor.dtype, device=DEVICE)
         if target.type != DEVICE.type:
             moved = self._allocate(moved, is_pinned=is_asynchronous)  # as torch does for a non-blocking copy
+        self.memory.count(moved)
         return self._record_transfer(moved, tensor, is_asynchronous)
 
     def _record_transfer(self, targets: Any, sources: Any, non_blocking: bool = False) -> Any:

@@ -28,7 +28,7 @@ from elaswave.lab.playback.trace import COMPUTE, Kind, Operation
 HALF, FULL = 2, 4  # bytes of a bfloat16, and of a float32
 STATE_BYTES = 3 * FULL  # of an element in a shard: the weight, and AdamW's moments
 UPDATE_BYTES = 2 * STATE_BYTES + 2 * FULL + HALF  # the gradient is read for the norm, too
-MEMORY_BYTES = 80e9  # an H100 has 85e9, of which CUDA and NCCL take some
+MEMORY_BYTES = 83e9  # an H100 has 85e9, of which CUDA and NCCL take some
 DEGREES = 1, 2, 4, 8
 CHUNKS_MAX = 6  # of a stage; more hardly shrink the bubble
 

@@ -20,16 +20,16 @@ from elaswave.base import allocation
 from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.execution.memory_meter import MemoryMeter
-from elaswave.engines.pipeline.layers import boundary, messages
+from elaswave.engines.pipeline.execution.trials import Trials
+from elaswave.engines.pipeline.layers import boundary, compilation, messages
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 from elaswave.engines.pipeline.phases import vote
 from elaswave.engines.pipeline.recovery import restore
 from elaswave.engines.pipeline.recovery.reports import RecoveryReports
-from elaswave.errors import BenchError
-from elaswave.lab.playback import kernels, mirrored_workers
+from elaswave.lab.playback import fusion, kernels, mirrored_workers
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder, bytes_of
-from elaswave.lab.playback.llama import COMPUTED_IN
+from elaswave.lab.playback.llama import COMPUTED_IN, MASKED_ATTENTION
 from elaswave.lab.playback.recorded_device import TRACE, Event, Nccl, Stream, replace
 from elaswave.lab.playback.setup import SHAPES, Setup
 from elaswave.lab.playback.trace import Kind
@@ -68,12 +68,16 @@ def treat_layers_as_on_gpu() -> None:
     def attend(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, **options: Any) -> torch.Tensor:
         if not query.is_meta:
             return on_host(query, key, value, **options)
-        if options.get("attn_mask") is not None:
-            raise BenchError("a layer gives attention a mask, which the playback of a pipeline has no times for")
+        if (mask := options.get("attn_mask")) is not None:
+            bias = query.new_zeros(mask.shape).masked_fill(~mask, -math.inf) if mask.dtype is torch.bool else mask
+            return MASKED_ATTENTION(query, key, value, bias.expand(-1, query.size(1), -1, -1), True)[0]
         return torch.ops.aten._scaled_dot_product_flash_attention(query, key, value, is_causal=True)[0]
 
     replace(torch.nn.functional, "scaled_dot_product_attention", attend)
     replace(torch, "is_autocast_enabled", lambda *_: False)  # it doesn't know the device
+    replace(torch, "get_autocast_dtype", lambda *_: COMPUTED_IN)  # the compiler saves and restores these
+    for setter in ("set_autocast_enabled", "set_autocast_dtype"):
+        replace(torch, setter, lambda *_: None)
 
 
 def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[int]) -> Told:
@@ -94,6 +98,9 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     replace(RecoveryReports, "is_uncommitted_somewhere", lambda *_: False)
     replace(restore, "_inexact_placements", lambda *_: frozenset())  # all machines round alike
     replace(ShardedLayers, "compare_with_whole", lambda *_: None)  # a trial before the first step, of seconds
+    replace(Trials, "try_pass", lambda *_: None)  # as are these
+    replace(compilation, "BACKEND", fusion.backend_for(TRACE))
+    replace(compilation, "check_compiler", lambda _: None)
     replace(MemoryMeter, "begin", lambda *_, **__: None)  # a real job measures ever fewer steps
     replace(attention, "_all_installed_for", lambda _: ["FA3"])
     replace(attention_registry, "activate_flash_attention_impl", partial(setattr, told, "attention"))
@@ -152,17 +159,19 @@ def _give_to_numpy(tensor: torch.Tensor, original: Callable[..., Any], **options
 
 
 def _make_up_headers(setup: Setup, received: Sequence[int], told: Told) -> None:
-    """Patch the groups, so that activations have the `received` header, and gradients that of hidden states."""
+    """Patch the groups, so that activations have the `received` header, and gradients that of hidden states.
+
+    The first stage receives activations only with virtual stages, and then such as it sends.
+    """
     tokens = setup.batch_size, setup.sequence_length
     own_tokens = (1, math.prod(tokens) // setup.tp) if setup.tp > 1 else tokens
     hidden = torch.empty(*own_tokens, SHAPES[setup.model].width, dtype=COMPUTED_IN, device=DEVICE)
     backward = messages.encode_header(boundary.gradients_to_message([hidden], [hidden]))
-    forward = torch.tensor(received)
     back_bit = messages.message_tag(0, 0, back=True) - messages.TAG_BASE
 
     def receive(group: Any, original: Callable[..., Any], tensor: torch.Tensor, src: int, tag: int = 0) -> Any:
         if tag >= messages.TAG_BASE:
-            tensor.copy_(backward if tag & back_bit else forward)
+            tensor.copy_(backward if tag & back_bit else torch.tensor(received or told.header))
         return original(group, tensor, src, tag)
 
     def send(group: Any, original: Callable[..., Any], tensor: Any, dst: int, tag: int = 0, **options: bool) -> Any:

@@ -7,16 +7,15 @@ are played against each other: they meet in messages and agreements.
 """
 
 import math
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from itertools import product
 from typing import NamedTuple
 
 from elaswave.errors import BenchError
 from elaswave.lab.playback.setup import Setup, Speeds
-from elaswave.lab.playback.trace import ON_HOST, Kind, Operation
+from elaswave.lab.playback.trace import BY_DOCUMENTS, ON_HOST, Kind, Operation, RecordedPass, Repeat
 from elaswave.lab.simulator.agreement import agreement_s
 
 PROCESSORS = "processors"
@@ -27,6 +26,7 @@ RESOURCES = {
     Kind.KERNEL: PROCESSORS,
     Kind.PRODUCT: PROCESSORS,
     Kind.ATTENTION: PROCESSORS,
+    Kind.REPEAT: PROCESSORS,
     Kind.COLLECTIVE: LINKS,
     Kind.SHIFT: LINKS,
     Kind.MESSAGE: LINKS,
@@ -36,6 +36,7 @@ RESOURCES = {
     Kind.STEP: "nothing",
 }
 FAIR_SHARE = 0.5  # of the links, which an exchange over the network takes at most from one within the host
+HEAD_START_S = 100.0  # longer than any host takes to issue a pass
 WAKE_S = 2e-5  # until a host that has waited goes on
 
 
@@ -51,6 +52,10 @@ class Part(StrEnum):
     TAIL = "tail"  # from the last pass of all stages to the first one of the next step
 
 
+PARTS = {Kind.PRODUCT: Part.PRODUCTS, Kind.ATTENTION: Part.ATTENTION, Kind.KERNEL: Part.SMALL_KERNELS}
+COUNTED = "kernels_s", "python_calls", "launches", "host_waits", "agreements", "exchanged_bytes"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Played:
     """The times and counts of the last complete step of a trace.
@@ -59,6 +64,7 @@ class Played:
         kernels_s: how long the processors are busy in the step; for the rest they wait for exchanges or for the host.
         host_s: how long the host is busy in the step with Python, calls of torch and launches.
         seconds_by_name: what the operations of each name take, whether or not something hides them.
+        tail_by_name: the same outside of its passes, for the stage that ends them last.
         memory_bytes: the most that the tensors on any stage's device take.
     """
 
@@ -72,6 +78,7 @@ class Played:
     exchanged_bytes: float = 0.0
     seconds_by_name: dict[str, float] = field(default_factory=dict)
     seconds_by_part: dict[str, float] = field(default_factory=dict)
+    tail_by_name: dict[str, float] = field(default_factory=dict)
     memory_bytes: float = 0.0
 
 
@@ -100,7 +107,7 @@ def _slowdown_by_mask(operation: Operation, speeds: Speeds) -> float:
 
 def _issuing_s(operation: Operation, speeds: Speeds) -> float:
     """Return the seconds of the host's Python, torch calls and launch since the previous operation."""
-    launch_s = 0.0 if operation.kind in ON_HOST else speeds.launch_s
+    launch_s = 0.0 if operation.kind in ON_HOST or operation.repeat else speeds.launch_s
     return operation.python_calls * speeds.python_s + operation.host_calls * speeds.call_s + launch_s
 
 
@@ -157,7 +164,7 @@ def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
             return agreement_s(setup.workers, speeds.agreement_s)
         case Kind.WAIT:
             return WAKE_S
-        case Kind.STEP:
+        case Kind.STEP | Kind.REPEAT:  # a worker adds the time of the pass that is repeated
             return 0.0
 
 
@@ -181,24 +188,49 @@ class _Worker:
         messages: by the other stage, the message that is next in its stream.
     """
 
-    def __init__(self, operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> None:
-        """Set up a simulated GPU with empty streams, and compute how long each recorded operation takes alone."""
+    def __init__(self, operations: Sequence[Operation], setup: Setup, speeds: Speeds, busy_s: float = 0.0) -> None:
+        """Set up a simulated GPU whose streams are empty after `busy_s`, and time each recorded operation alone."""
         self._operations = operations
         self._setup = setup
         self._speeds = speeds
         self._resources = [_resource_of(operation, setup) for operation in operations]
         self._nvlink_share_in_use = 0.0  # the share of NVLink's bandwidth that the newest exchange between hosts takes
         self._queues = defaultdict[int, deque[tuple[int, float]]](deque)  # by stream: index, and when it was issued
-        self._stream_free_s = defaultdict[int, float](float)
+        self._stream_free_s = defaultdict[int, float](lambda: busy_s)
         self._resource_free_s = defaultdict[str, float](float)
         self._host_s = 0.0
         self._issued = 0
-        self.durations = [duration_s(operation, setup, speeds) for operation in operations]
+        self._gaps = dict[int, tuple[Part, float]]()  # within a pass, before a kernel
+        self._last_pass = 0  # of the kernels so far
+        self._originals = dict[RecordedPass, Played]()  # each played alone
+        self._issuing_s = [_issuing_s(operation, speeds) for operation in operations]
+        self._alone_s = [duration_s(operation, setup, speeds) for operation in operations]
+        for index, operation in enumerate(operations):
+            if repeat := operation.repeat:
+                original = self._original(repeat.recorded)
+                self._issuing_s[index] += repeat.share * original.host_s
+                self._alone_s[index] = repeat.share * original.step_s + sum(self._more_attention(repeat).values())
+        self.durations = [*self._alone_s]
         self.ends = dict[int, float]()
         self.agrees_s: float | None = None
         self.next_start = NEVER
         self.messages = dict[int, _Start]()
         self._go_on()
+
+    def _original(self, recorded: RecordedPass) -> Played:
+        """Return the figures of a pass that is played alone, with a host that is as far ahead as it can be."""
+        if recorded not in self._originals:
+            worker = _Worker(recorded.operations, self._setup, self._speeds, busy_s=HEAD_START_S)
+            while _advance([worker]):
+                pass
+            self._originals[recorded] = worker.last_step()
+        return self._originals[recorded]
+
+    def _more_attention(self, repeat: Repeat) -> dict[str, float]:
+        """Return by name how much longer attention takes in a slice of a repeated pass than in the recorded one."""
+        factor = repeat.share * (repeat.pairs / repeat.recorded.pairs - 1)
+        by_name = self._original(repeat.recorded).seconds_by_name
+        return {name: factor * by_name[name] for name in BY_DOCUMENTS if name in by_name}
 
     def agree(self, now_s: float) -> None:
         """Let the host go through its agreement, to which the last of all hosts has come at `now_s`."""
@@ -222,7 +254,7 @@ class _Worker:
         """Issue operations up to an agreement, or up to a wait for something that the device has not executed yet."""
         while self._issued < len(self._operations):
             operation = self._operations[self._issued]
-            now_s = self._host_s + _issuing_s(operation, self._speeds)
+            now_s = self._host_s + self._issuing_s[self._issued]
             if operation.kind is Kind.AGREEMENT:
                 self.agrees_s = now_s
                 return
@@ -248,10 +280,14 @@ class _Worker:
 
     def execute(self, stream: int, start_s: float) -> None:
         """Simulate a GPU stream's next operation from `start_s`, slowed down by communication that overlaps with it."""
-        index, _ = self._queues[stream].popleft()
+        index, issued_s = self._queues[stream].popleft()
         resource = self._resources[index]
         free_s = self._resource_free_s
         if resource == PROCESSORS:
+            if number := self._operations[index].pass_number:
+                if number == self._last_pass and (gap_s := start_s - free_s[resource]):
+                    self._gaps[index] = Part.HOST if issued_s == start_s else Part.EXCHANGES, gap_s
+                self._last_pass = number
             self._slow_down(index, 1 + self._speeds.contention, max(free_s[LINKS], free_s[NETWORK]) - start_s)
         elif resource == LINKS:
             self._slow_down(index, 1 / (1 - self._nvlink_share_in_use), free_s[NETWORK] - start_s)
@@ -269,14 +305,77 @@ class _Worker:
         slowed_s = min(factor * self.durations[index], max(0.0, for_s))
         self.durations[index] += slowed_s * (factor - 1) / factor
 
-    def last_step(self) -> Played:
-        """Return the times and counts between the last two marks; raises BenchError unless all has been played."""
+    def _last_indices(self) -> range:
+        """Return the indices after the last mark but one, up to the last; raises BenchError unless all are played."""
         operations = self._operations
         if self._issued < len(operations) or any(self._queues.values()):
             raise BenchError("the recorded stages wait for each other")
         *_, first, last = (index for index, operation in enumerate(operations) if operation.kind is Kind.STEP)
-        step = [(operations[index], self.durations[index]) for index in range(first + 1, last + 1)]
-        return summary(step, self.ends[last] - self.ends[first], self._speeds)
+        return range(first + 1, last + 1)
+
+    def in_passes(self) -> list[int]:
+        """Return the indices of the kernels in the last step's passes."""
+        kernels = (index for index in self._last_indices() if self._resources[index] == PROCESSORS)
+        return [index for index in kernels if self._operations[index].pass_number]
+
+    def outside_of_passes(self) -> dict[str, float]:
+        """Return by name the seconds of the last step's operations before its first pass and after its last."""
+        kernels = self.in_passes()
+        by_name = defaultdict[str, float](float)
+        for index in self._last_indices():
+            if not kernels[0] <= index <= kernels[-1]:
+                by_name[self._operations[index].name] += self.durations[index]
+                by_name[Part.HOST] += self._issuing_s[index]
+        return dict(by_name)
+
+    def last_step(self, from_s: float = 0.0, until_s: float = math.inf) -> Played:
+        """Return the times and counts between the last two marks; its parts have only what ends within these times.
+
+        The mark that ends a step counts only for the host's calls since the last operation.
+        """
+        indices = self._last_indices()
+        counts, by_name, by_part = (defaultdict[str, float](float) for _ in range(3))
+        shares = defaultdict[RecordedPass, float](float)
+        for index in indices:
+            operation, took_s = self._operations[index], self.durations[index]
+            kind, slowed_s = operation.kind, took_s - self._alone_s[index]
+            counts["python_calls"] += operation.python_calls
+            if repeat := operation.repeat:
+                shares[repeat.recorded] += repeat.share
+                counts["kernels_s"] += slowed_s
+                for name, more_s in self._more_attention(repeat).items():
+                    for totals, key in ((by_name, name), (by_part, Part.ATTENTION), (counts, "kernels_s")):
+                        totals[key] += more_s
+            elif operation.name != Kind.REPEAT:
+                by_name[operation.name] += took_s
+                counts["kernels_s"] += took_s * (kind in PARTS)
+                counts["launches"] += kind not in ON_HOST and kind is not Kind.STEP
+                counts["host_waits"] += kind is Kind.WAIT
+                counts["agreements"] += kind is Kind.AGREEMENT
+                counts["exchanged_bytes"] += operation.num_bytes * (RESOURCES.get(kind) == LINKS)
+            if self._resources[index] == PROCESSORS and from_s < self.ends[index] <= until_s:
+                by_part[Part.EXCHANGES] += slowed_s
+                if kind in PARTS:
+                    by_part[PARTS[kind]] += self._alone_s[index]
+                if gap := self._gaps.get(index):
+                    by_part[gap[0]] += gap[1]
+        for recorded, share in shares.items():
+            original = self._originals[recorded]
+            its = (
+                {name: getattr(original, name) for name in COUNTED},
+                original.seconds_by_name,
+                original.seconds_by_part,
+            )
+            for totals, figures in zip((counts, by_name, by_part), its, strict=True):
+                for key, value in figures.items():
+                    totals[key] += share * value
+        return Played(
+            step_s=self.ends[indices[-1]] - self.ends[indices[0] - 1],
+            host_s=sum(self._issuing_s[index] for index in indices),
+            seconds_by_name=dict(by_name),
+            seconds_by_part=dict(by_part),
+            **{name: counts[name] for name in COUNTED},
+        )
 
 
 def play(traces: Sequence[Sequence[Operation]], setup: Setup, speeds: Speeds) -> Played:
@@ -290,7 +389,16 @@ def play(traces: Sequence[Sequence[Operation]], setup: Setup, speeds: Speeds) ->
     ]
     while _advance(workers):
         pass
-    return max((worker.last_step() for worker in workers), key=lambda step: step.kernels_s)
+    passes = {worker: indices for worker in workers if (indices := worker.in_passes())}
+    if not passes:
+        return max((worker.last_step() for worker in workers), key=lambda step: step.kernels_s)
+    from_s = min(worker.ends[indices[0]] - worker.durations[indices[0]] for worker, indices in passes.items())
+    latest = max(passes, key=lambda worker: worker.ends[passes[worker][-1]])
+    until_s = latest.ends[passes[latest][-1]]
+    step = max((worker.last_step(from_s, until_s) for worker in workers), key=lambda step: step.kernels_s)
+    parts = dict.fromkeys(Part, 0.0) | step.seconds_by_part | {Part.TAIL: step.step_s - (until_s - from_s)}
+    parts[Part.BUBBLE] = step.step_s - sum(parts.values())
+    return replace(step, seconds_by_part=parts, tail_by_name=latest.outside_of_passes())
 
 
 def _advance(workers: Sequence[_Worker]) -> bool:
@@ -317,44 +425,3 @@ def _advance(workers: Sequence[_Worker]) -> bool:
     for worker, start in starting:
         worker.execute(-start.negated_stream, start_s)
     return True
-
-
-def summary(step: Sequence[tuple[Operation, float]], step_s: float, speeds: Speeds) -> Played:
-    """Add up the times and counts of a played step, given as (operation, seconds) pairs.
-
-    The mark that ends a step counts only for the host's calls since the last operation.
-    """
-    issued = [operation for operation, _ in step]
-    counts = Counter(operation.kind for operation in issued if operation.kind is not Kind.STEP)
-    seconds_by_name = defaultdict[str, float](float)
-    for operation, took_s in step:
-        seconds_by_name[operation.name] += took_s
-    return Played(
-        step_s=step_s,
-        kernels_s=sum(took_s for operation, took_s in step if RESOURCES.get(operation.kind) == PROCESSORS),
-        host_s=sum(_issuing_s(operation, speeds) for operation in issued),
-        python_calls=sum(operation.python_calls for operation in issued),
-        launches=sum(count for kind, count in counts.items() if kind not in ON_HOST),
-        host_waits=counts[Kind.WAIT],
-        agreements=counts[Kind.AGREEMENT],
-        exchanged_bytes=sum(operation.num_bytes for operation, _ in step if RESOURCES.get(operation.kind) == LINKS),
-        seconds_by_name=dict(seconds_by_name),
-    )
-
-
-def one_f_one_b_s(seconds: Sequence[Sequence[float]], micro_batches: int, message_s: float) -> float:
-    """Return the time of all passes in 1F1B, given each stage's `seconds` forward and backward."""
-    stages = len(seconds)
-    # Sorted by the slots that they would have if all took equally long, the passes are in each stage's order, and each
-    # comes after the one whose result it needs.
-    order = sorted(
-        (2 * micro_batch + (2 * stages - 1 - stage if is_backward else stage), stage, is_backward, micro_batch)
-        for stage, is_backward, micro_batch in product(range(stages), (False, True), range(micro_batches))
-    )
-    free_s = [0.0] * stages
-    arrivals_s = dict[tuple[int, bool, int], float]()  # by the stage that sends
-    for _, stage, is_backward, micro_batch in order:
-        arrived_s = arrivals_s.get((stage + 1 if is_backward else stage - 1, is_backward, micro_batch), 0.0)
-        free_s[stage] = max(free_s[stage], arrived_s) + seconds[stage][is_backward]
-        arrivals_s[stage, is_backward, micro_batch] = free_s[stage] + message_s
-    return max(free_s)

@@ -13,7 +13,16 @@ from torch._library import simple_registry
 
 from elaswave.lab.playback.trace import Trace
 
-STAND_INS = "kernels", "mirrored_stages", "mirrored_workers", "python_calls", "recorded_device", "trace"
+STAND_INS = (
+    "fusion",
+    "kernels",
+    "mirrored_stages",
+    "mirrored_workers",
+    "python_calls",
+    "recorded_device",
+    "repeats",
+    "trace",
+)
 """Modules that take the place of compiled code, or of exchanges whose time is assumed."""
 UNCOUNTED_FILES = {
     *(str(Path(__file__).with_stem(name)) for name in STAND_INS),

@@ -81,6 +81,7 @@ class Setup:
         is_packed: a pipeline's samples have several documents; see `documents`.
         is_compiled: ElasWave's pipeline has `training.compile`.
         recomputed_share: of a pipeline's layers, to which `recompute` applies.
+        records_every_pass: of a pipeline, where most otherwise repeat an earlier one; see `repeats`.
         optimizer: the `optimizer.name` of ElasWave's pipeline; Megatron has AdamW.
         rank: that of the worker whose trace is played.
     """
@@ -104,6 +105,7 @@ class Setup:
     is_packed: bool = False
     is_compiled: bool = False
     recomputed_share: float = 1.0
+    records_every_pass: bool = False
     optimizer: str = "adamw"
     rank: int = 0
 

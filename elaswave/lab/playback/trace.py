@@ -6,17 +6,19 @@ A trace has no times.
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 Frontier = dict[int, int]
 """The operations that something comes after: by stream, the index of the newest one."""
 COMPUTE = 0  # the stream in which the script computes
+BY_DOCUMENTS = "_flash_attention_forward", "_flash_attention_backward"  # these take the documents' bounds
 
 
 class Kind(StrEnum):
     KERNEL = "kernel"  # limited by the speed of the device's memory
     PRODUCT = "matrix product"
     ATTENTION = "attention"
+    REPEAT = "repeated pass"  # a slice of one
     COLLECTIVE = "collective"  # gathers or reduces `num_bytes`, of which each worker has a part
     SHIFT = "shift"  # sends to single workers
     MESSAGE = "message"  # to or from another stage, whose trace has the other end
@@ -50,6 +52,8 @@ class Operation:
             message, the other stage.
         is_deterministic: for attention, whether torch had to choose a kernel that repeats its bits.
         masked_heads: for attention with a mask, the heads of all samples in the call.
+        repeat: the pass of which it is a slice.
+        pass_number: which of a stage's forward and backward passes it belongs to; 0 for none.
     """
 
     kind: Kind
@@ -63,6 +67,24 @@ class Operation:
     ranks: Sequence[int] = ()
     is_deterministic: bool = False
     masked_heads: int = 0
+    repeat: Repeat | None = None
+    pass_number: int = 0
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RecordedPass:
+    """The operations of one pass as a trace of their own, between two marks, and the pairs of its attention."""
+
+    operations: Sequence[Operation]
+    pairs: int
+
+
+class Repeat(NamedTuple):
+    """A share of a pass that is like a recorded one, but for the `pairs` of its attention by documents."""
+
+    recorded: RecordedPass
+    share: float
+    pairs: int
 
 
 @dataclass(slots=True)
@@ -73,6 +95,7 @@ class Trace:
     stream: int = COMPUTE
     host_calls: int = 0
     python_calls: int = 0
+    pass_number: int = 0
     _frontiers: list[Frontier] = field(default_factory=lambda: [{}])
 
     def new_stream(self) -> int:
@@ -100,12 +123,13 @@ class Trace:
         *,
         is_deterministic: bool = False,
         masked_heads: int = 0,
+        repeat: Repeat | None = None,
     ) -> None:
         """Queue an operation in the present stream."""
         # The operation takes over the stream's pending waits for other streams; later ones need only follow it.
         after = [index for stream, index in self._frontiers[self.stream].items() if stream != self.stream]
         self._frontiers[self.stream] = {self.stream: len(self.operations)}
-        self._append(kind, name, after, num_bytes, flops, ranks, is_deterministic, masked_heads)
+        self._append(kind, name, after, num_bytes, flops, ranks, is_deterministic, masked_heads, repeat)
 
     def wait(self, name: str, *frontiers: Frontier) -> None:
         """Record that the host waits for the operations of these frontiers; by default, for the current stream."""
@@ -121,6 +145,7 @@ class Trace:
 
     def _append(self, kind: Kind, name: str, after: list[int], *work: Any) -> None:
         """Append an operation with the calls counted since the last one. `work` has its fields from `num_bytes` on."""
-        self.operations.append(Operation(kind, name, self.stream, (*after,), self.host_calls, self.python_calls, *work))
+        fields = kind, name, self.stream, (*after,), self.host_calls, self.python_calls, *work
+        self.operations.append(Operation(*fields, pass_number=self.pass_number))
         self.host_calls = 0
         self.python_calls = 0

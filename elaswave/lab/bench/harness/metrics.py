@@ -15,6 +15,7 @@ _PLANNER_CALLS = {
     "legs_of_a_micro_batch": "route of a micro-batch",
     "make_plan": "plan that a job carries out",
 }
+_PARTS_OF_PIPELINES = "products", "attention", "small_kernels", "exchanges", "host", "bubble", "tail"
 _ENDS = {"first": "early", "last": "late"}
 
 LOWER_IS_BETTER: Mapping[str, str] = {
@@ -70,6 +71,8 @@ LOWER_IS_BETTER: Mapping[str, str] = {
     "launches": "kernel launches",
     "host_waits": "waits of the host",
     "agreements": "agreements",
+    **{f"{part}_part_ms": f"{part.replace('_', ' ')} (ms)" for part in _PARTS_OF_PIPELINES},
+    "device_memory_gb": "memory of a device (GB)",
     "exchanged_gb": "data exchanged (GB)",
     "level_ms": "agreement, for each level (ms)",
     "per_worker_us": "agreement, for each worker (µs)",
@@ -160,6 +163,8 @@ NEITHER_IS_BETTER: Mapping[str, str] = {
     "published": "published",
     "simulated": "simulated, with our version of each system",
     "agreement": "1 if they agree",
+    "played_step_s": "modelled step (s)",
+    "published_step_s": "published step (s)",
     "played_tokens_per_s": "modelled (tokens a second)",
     "published_tokens_per_s": "published (tokens a second)",
     **{f"{task}_error_in_theory": f"{task} task in theory" for task in ("first", "second")},

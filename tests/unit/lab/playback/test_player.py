@@ -11,7 +11,7 @@ from elaswave.communicator.channel import GroupSpec
 from elaswave.errors import BenchError
 from elaswave.lab.playback import mirrored_workers, recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
-from elaswave.lab.playback.player import WAKE_S, Played, duration_s, one_f_one_b_s, play
+from elaswave.lab.playback.player import WAKE_S, Played, duration_s, play
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import COMPUTE, Kind, Trace
@@ -256,8 +256,3 @@ def test_a_small_read_waits_for_one_copy_on_the_bus(blocks, waited_s):
         trace.wait("all", trace.frontier(COMPUTE), trace.frontier(copying))
 
     assert played(reading).step_s == pytest.approx(waited_s + 10 + WAKE_S)
-
-
-@pytest.mark.parametrize(("stages", "micro_batches"), [(1, 3), (4, 2), (4, 32)])
-def test_a_plain_pipeline_of_equal_stages_has_only_its_bubble(stages, micro_batches):
-    assert one_f_one_b_s([(1, 2)] * stages, micro_batches, message_s=0) == 3 * (micro_batches + stages - 1)
