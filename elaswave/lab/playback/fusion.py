@@ -199,9 +199,8 @@ def schedule(graph: GraphModule) -> list[_Kernel | Node]:
 class _Recorded:
     """A forward or backward graph, whose calls are written to a trace."""
 
-    _boxed_call = True  # it takes a list of inputs, and frees each after its last use
-
     def __init__(self, trace: Trace, graph: GraphModule, _inputs: object) -> None:
+        self._boxed_call = True  # it takes a list of inputs, and frees each after its last use
         self._trace = trace
         self._graph = graph
         self._steps = schedule(graph)
