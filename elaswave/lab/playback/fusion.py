@@ -10,7 +10,8 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import ref
 
 import torch
 from torch._dynamo.backends.common import aot_autograd
@@ -20,9 +21,9 @@ from torch._inductor.decomposition import select_decomp_table
 from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 
-from elaswave.lab.playback.kernels import DEVICE
-from elaswave.lab.playback.python_calls import uncounted
-from elaswave.lab.playback.trace import Kind, Trace
+from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
+from elaswave.lab.playback.python_calls import Counting, uncounted
+from elaswave.lab.playback.trace import Frontier, Kind, Trace
 
 CALLS_OF_LAUNCH = 20  # in Python, for a generated kernel; assumed
 NAMED_MAX = 3  # operations in a kernel's name
@@ -196,13 +197,42 @@ def schedule(graph: GraphModule) -> list[_Kernel | Node]:
     return [x for x in steps if isinstance(x, _Kernel) or not _is_view(x) or not generated.issuperset(_readers(x))]
 
 
-class _Recorded:
-    """A forward or backward graph, whose calls are written to a trace."""
+class _Call(NamedTuple):
+    """A call of a graph that later ones repeat.
 
-    def __init__(self, trace: Trace, graph: GraphModule, _inputs: object) -> None:
+    Attributes:
+        calls: of torch and of Python after its last operation, less those before the call.
+        outputs: for each, a function that makes it from the inputs.
+        peak_bytes: the most memory that it has added.
+    """
+
+    indices: range
+    pending: Frontier
+    calls: tuple[int, int]
+    outputs: list[Callable[[list[Any]], Any]]
+    peak_bytes: int
+
+
+def _maker_of(output: Any, storages: list[Any]) -> Callable[[list[Any]], Any]:
+    """Return a function that makes such an output for other inputs; `storages` refer weakly to those of the present."""
+    if not (isinstance(output, torch.Tensor) and output.is_meta):
+        return lambda _: output
+    shape, strides, offset, dtype = output.shape, output.stride(), output.storage_offset(), output.dtype
+    for number, storage in enumerate(storages):
+        if storage is not None and storage() is output.untyped_storage():
+            return lambda inputs: inputs[number].as_strided(shape, strides, offset)
+    return lambda _: torch.empty_strided(shape, strides, dtype=dtype, device=DEVICE)
+
+
+class _Recorded:
+    """A forward or backward graph, whose calls are written to a trace; from the third on, like ones are copied."""
+
+    def __init__(self, trace: Trace, recorder: KernelRecorder, graph: GraphModule, _inputs: object) -> None:
         self._boxed_call = True  # it takes a list of inputs, and frees each after its last use
         self._trace = trace
+        self._recorder = recorder
         self._graph = graph
+        self._calls = dict[tuple[Any, ...], _Call | None]()  # the first may fill caches, so it isn't kept
         self._steps = schedule(graph)
         self._launches = dict[tuple[Any, ...], tuple[str, int]]()  # by kernel and the values of symbols
         last_uses = {
@@ -213,28 +243,54 @@ class _Recorded:
         self._freed = [[node for node, last in last_uses.items() if last == n] for n in range(len(self._steps))]
 
     def __call__(self, inputs: list[Any]) -> Any:
-        counter = sys.getprofile()
+        counts = Counting.is_on
+        with uncounted():
+            key = self._recorder.pairs, counts and sys.getprofile(), *(x for x in inputs if isinstance(x, int))
+            if call := self._calls.get(key):
+                return self._repeat(call, inputs)
+            trace, memory = self._trace, self._recorder.memory
+            storages = [ref(x.untyped_storage()) if isinstance(x, torch.Tensor) else None for x in inputs]
+            first, held, peak = len(trace.operations), memory.held_bytes, memory.peak_bytes
+            host_calls, python_calls = trace.host_calls, trace.python_calls
+            memory.peak_bytes = held
+            outputs = self._run_steps(inputs, counts=counts)
+            calls = trace.host_calls - host_calls, trace.python_calls - python_calls
+            makers = [_maker_of(output, storages) for output in outputs]
+            indices = range(first, len(trace.operations))
+            call = _Call(indices, trace.frontier(trace.stream), calls, makers, memory.peak_bytes - held)
+            self._calls[key] = call if key in self._calls else None
+            memory.peak_bytes = max(peak, memory.peak_bytes)
+            return outputs
+
+    def _repeat(self, call: _Call, inputs: list[Any]) -> list[Any]:
+        trace, memory = self._trace, self._recorder.memory
+        memory.peak_bytes = max(memory.peak_bytes, memory.held_bytes + call.peak_bytes)
+        trace.launch_again(call.indices, call.pending)
+        host_calls = trace.host_calls
+        outputs = [make(inputs) for make in call.outputs]
+        trace.host_calls = host_calls + call.calls[0]
+        trace.python_calls += call.calls[1]
+        inputs.clear()
+        return outputs
+
+    def _run_steps(self, inputs: list[Any], *, counts: bool) -> Any:
         values = dict[Node, Any]()
         symbols = Sizes()
         inputs.reverse()
-        with uncounted():
-            for step, freed in zip(self._steps, self._freed, strict=True):
-                if isinstance(step, _Kernel):
-                    self._launch(step, values, symbols)
-                elif step.op == "output":
-                    return map_arg(step.args[0], values.__getitem__)
-                else:
-                    values[step] = (
-                        inputs.pop() if step.op == "placeholder" else self._run(step, values, symbols, counter)
-                    )
-                    if isinstance(size := step.meta.get("val"), torch.SymInt):
-                        symbols[size.node.expr] = values[step]
-                for node in freed:
-                    values.pop(node, None)
-        raise AssertionError("a graph ends with its output")
+        for step, freed in zip(self._steps[:-1], self._freed, strict=False):
+            if isinstance(step, _Kernel):
+                self._launch(step, values, symbols)
+            else:
+                is_input = step.op == "placeholder"
+                values[step] = inputs.pop() if is_input else self._run(step, values, symbols, counts=counts)
+                if isinstance(size := step.meta.get("val"), torch.SymInt):
+                    symbols[size.node.expr] = values[step]
+            for node in freed:
+                values.pop(node, None)
+        return map_arg(self._graph.graph.output_node().args[0], values.__getitem__)
 
-    def _run(self, node: Node, values: dict[Node, Any], symbols: Sizes, counter: Any) -> Any:
-        """Run a node that is not generated, and count the Python calls of an operator with this `counter`."""
+    def _run(self, node: Node, values: dict[Node, Any], symbols: Sizes, *, counts: bool) -> Any:
+        """Run a node that is not generated, whose Python calls are recorded if the graph's caller `counts`."""
         target: Any = node.target
         if node.op == "get_attr":
             return getattr(self._graph, target)
@@ -243,9 +299,9 @@ class _Recorded:
         arguments, options = map_arg((node.args, node.kwargs), values.__getitem__)
         if _name(node) == "clone" and _is_view(node):
             return arguments[0]
-        sys.setprofile(counter)
+        Counting.is_on = counts
         result = (with_effects_dense if target is with_effects else target)(*arguments, **options)
-        sys.setprofile(None)
+        Counting.is_on = False
         return result
 
     def _launch(self, kernel: _Kernel, values: dict[Node, Any], symbols: Sizes) -> None:
@@ -262,10 +318,10 @@ class _Recorded:
         self._trace.launch(Kind.KERNEL, *self._launches[key])
 
 
-def backend_for(trace: Trace) -> Callable[..., Any]:
-    """Return a backend whose compiled code writes to this trace, if it runs within a `KernelRecorder`."""
+def backend_for(trace: Trace, recorder: KernelRecorder) -> Callable[..., Any]:
+    """Return a backend whose compiled code writes to this trace, if it runs within its `recorder`."""
     return aot_autograd(
-        fw_compiler=partial(_Recorded, trace),
+        fw_compiler=partial(_Recorded, trace, recorder),
         decompositions=select_decomp_table,
         partition_fn=partial(min_cut_rematerialization_partition, compiler="inductor"),
         keep_inference_input_mutations=True,

@@ -6,10 +6,9 @@ they are large. What is read from the device is made up.
 
 import math
 import mmap
-import sys
 from collections.abc import Generator, Hashable, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from weakref import WeakSet, ref
 
@@ -20,7 +19,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
-from elaswave.lab.playback.python_calls import uncounted
+from elaswave.lab.playback.python_calls import Counting, uncounted
 from elaswave.lab.playback.trace import BY_DOCUMENTS, Kind, Trace
 
 DEVICE = torch.device("meta")
@@ -87,6 +86,18 @@ def _kind_and_flops(name: str, arguments: Sequence[Any], pairs: int) -> tuple[Ki
     return Kind.KERNEL, 0.0
 
 
+@cache
+def _generic_kernel(func: Any, *, is_nested: bool) -> torch.DispatchKey | None:
+    """Return the key of the kernel in which an operation calls others; None if it is recorded itself.
+
+    The meta kernels of `COMPOSED` operators only give shapes. Within these, autograd no longer breaks down torch's own.
+    """
+    if func.namespace in COMPOSED and func.overloadpacket.__name__ not in WITHOUT_KERNEL:
+        return torch.DispatchKey.CompositeExplicitAutograd
+    key = torch.DispatchKey.CompositeImplicitAutograd
+    return key if is_nested and func.namespace == "aten" and func.has_kernel_for_dispatch_key(key) else None
+
+
 def _signature(value: Any) -> Hashable:
     """Return a hashable key of an operation's arguments, with only the shape, strides and dtype of each tensor."""
     if isinstance(value, torch.Tensor):
@@ -148,6 +159,7 @@ class KernelRecorder(TorchDispatchMode):
         self._trace = trace
         self.pairs = 0
         self.memory = Memory()
+        self._depth = 0  # of operations that call others
         self._is_muted = False
         self._pinned = WeakSet[torch.UntypedStorage]()
         self._results = dict[Hashable, Any]()  # meta results by operation and arguments, as torch infers shapes slowly
@@ -182,18 +194,20 @@ class KernelRecorder(TorchDispatchMode):
         if DTensor in types:
             self._trace.host_calls += not self._is_muted
             return NotImplemented  # DTensor then dispatches it again, with local tensors
-        counter = sys.getprofile()  # pauses the call counter inline: calling `uncounted` would itself count
-        sys.setprofile(None)
+        was_on, Counting.is_on = Counting.is_on, False  # inline, as calling `uncounted` would itself count
+        depth = self._depth
         try:
-            if types or func.namespace not in COMPOSED or func.overloadpacket.__name__ in WITHOUT_KERNEL:
+            if types or (key := _generic_kernel(func, is_nested=depth > 0)) is None:
                 return self._record(func, types, args, dict(kwargs or {}))
-            with self:  # run the generic kernel, as the meta kernel would only give shapes
-                sys.setprofile(counter)
-                result = func._op_dk(torch.DispatchKey.CompositeExplicitAutograd, *args, **kwargs or {})
-                sys.setprofile(None)
+            self._depth += 1
+            with self:
+                Counting.is_on = was_on
+                result = func._op_dk(key, *args, **kwargs or {})
+                Counting.is_on = False
                 return result
         finally:
-            sys.setprofile(counter)
+            self._depth = depth
+            Counting.is_on = was_on
 
     def _record(self, func: Any, types: Sequence[type], args: Sequence[Any], options: dict[str, Any]) -> Any:
         """Record an operation by where it runs (device, host, or a copy between them), and return its result."""

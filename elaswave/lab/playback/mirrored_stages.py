@@ -99,7 +99,7 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     replace(restore, "_inexact_placements", lambda *_: frozenset())  # all machines round alike
     replace(ShardedLayers, "compare_with_whole", lambda *_: None)  # a trial before the first step, of seconds
     replace(Trials, "try_pass", lambda *_: None)  # as are these
-    replace(compilation, "BACKEND", fusion.backend_for(TRACE))
+    replace(compilation, "BACKEND", fusion.backend_for(TRACE, recorder))
     replace(compilation, "check_compiler", lambda _: None)
     replace(MemoryMeter, "begin", lambda *_, **__: None)  # a real job measures ever fewer steps
     replace(attention, "_all_installed_for", lambda _: ["FA3"])

@@ -30,11 +30,17 @@ UNCOUNTED_FILES = {
 }
 
 
+class Counting:
+    """Whether calls count at present. Taking the profiler away instead would make Python rewrite all running code."""
+
+    is_on = True
+
+
 def count_calls(trace: Trace) -> None:
     """Start counting this thread's function calls in `trace.python_calls`."""
 
     def count(frame: FrameType, event: str, _: object) -> None:
-        if event in ("call", "c_call") and frame.f_code.co_filename not in UNCOUNTED_FILES:
+        if Counting.is_on and event in ("call", "c_call") and frame.f_code.co_filename not in UNCOUNTED_FILES:
             trace.python_calls += 1
 
     sys.setprofile(count)
@@ -43,9 +49,8 @@ def count_calls(trace: Trace) -> None:
 @contextmanager
 def uncounted() -> Generator[None]:
     """Suspend `count_calls` within this context, for Python code that a real job would not run in this way."""
-    counter = sys.getprofile()
-    sys.setprofile(None)
+    was_on, Counting.is_on = Counting.is_on, False
     try:
         yield
     finally:
-        sys.setprofile(counter)
+        Counting.is_on = was_on

@@ -143,6 +143,31 @@ class Trace:
         """Record an operation that occupies the host itself, such as an agreement or a copy between hosts."""
         self._append(kind, name, [], num_bytes)
 
+    def launch_again(self, indices: range, pending: Frontier) -> None:
+        """Append earlier operations once more, after which the present stream has these `pending` operations.
+
+        Where they waited for what the present stream had before them, they wait for what it has now.
+        """
+        stream, before, offset = self.stream, self.frontier(self.stream), len(self.operations) - indices.start
+
+        def moved(index: int) -> Frontier:
+            its_stream = self.operations[index].stream
+            return {its_stream: index + offset} if index in indices else before if its_stream == stream else {}
+
+        for old in self.operations[indices.start : indices.stop]:
+            self.stream = old.stream
+            self.host_calls, self.python_calls = self.host_calls + old.host_calls, self.python_calls + old.python_calls
+            if old.kind in ON_HOST:
+                self._append(old.kind, old.name, [i for index in old.after for i in moved(index).values()], old.num_bytes)
+                continue
+            for index in old.after:
+                self.order_after(old.stream, moved(index))
+            options: dict[str, Any] = {"is_deterministic": old.is_deterministic, "masked_heads": old.masked_heads}
+            self.launch(old.kind, old.name, old.num_bytes, old.flops, old.ranks, **options)
+        self.stream = stream
+        for index in pending.values():
+            self.order_after(stream, moved(index))
+
     def _append(self, kind: Kind, name: str, after: list[int], *work: Any) -> None:
         """Append an operation with the calls counted since the last one. `work` has its fields from `num_bytes` on."""
         fields = kind, name, self.stream, (*after,), self.host_calls, self.python_calls, *work
