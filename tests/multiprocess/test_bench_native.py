@@ -72,10 +72,12 @@ def test_model_parallel_groups_are_recorded_with_their_activations(capsys: pytes
         ("--model 8B --ep 2", "needs a model with experts"),
         ("--model 30B-A3B --tp 2", "be a multiple of --tp"),
         ("--model 8B --cp 2 --whole", "leave out --trainer and --whole"),
-        ("--stages 3", "must divide the 6 workers or groups, and the 32 layers"),
+        ("--stages 3", "must divide the 32 workers or groups"),
         ("--model 8x7B --stages 2 --ep 8 --workers 16 --per-node 4", "a group is on one host"),
         ("--model 8B --stages 2 --whole", "without --mask, --cp, --trainer and --whole"),
-        ("--model 8B --stages 2", "with --recompute none"),
+        ("--model 8B --stages 2 --virtual-stages 2", "give a multiple of 2"),
+        ("--model 8B --stages 2 --recomputed-share 2", "from 0 to 1"),
+        ("--stages --model 7B", "give a number of --stages"),
         ("--stages 2 --mask", "without --mask"),
     ],
 )
@@ -135,38 +137,55 @@ def test_a_pipeline_pays_for_its_holders_steps_on_the_bus_and_on_the_network(cap
     pytest.importorskip("transformers")
     job = "--model tiny --stages 2 --workers 4 --per-node 2 --batches 3 --batch-size 1 --sequence-length 64"
     slow = "--pcie 1M --network 1M --deterministic-flops 100K"  # all else is as good as free
-    result = bench(capsys, f"{job} {slow} --recompute none --copies 1 --numerics exact")
-    plain, exact = (figures(result, f"tiny on 2x2: {name}") for name in ("1F1B", "exact"))
+    result = bench(capsys, f"{job} {slow} --recompute none --copies 1 --numerics exact --eager --unpacked")
+    megatron, exact = figures(result, "tiny on 2x2, parts: Megatron"), figures(result, "tiny on 2x2: exact")
     weights = 3 * (3 * 256 * 256 + 3 * 256 * 512 + 2 * 256) + 768 * 256  # of a stage
     shard = weights / 2
     state, gradient = 12 * shard, 4 * shard
     assert exact["to_device_ms"] == pytest.approx((state + gradient) / 1e3, rel=0.02), "a snapshot and its update"
     assert exact["to_host_ms"] >= (state + gradient) / 1e3
-    ratios = figures(result, "tiny on 2x2, times 1F1B: exact", "ratios_by_condition")
-    with_flash_ms = ratios["FlashAttention-3"] * plain["step_ms"]
-    assert exact["step_ms"] > 2 * with_flash_ms, "the job has activated that kernel"
-    assert with_flash_ms > exact["to_host_ms"], "the step waits for the bus"
-    with_fast_bus_ms = ratios["FlashAttention-3 and PCIe 4"] * plain["step_ms"]
+    ratios = figures(result, "tiny on 2x2, times Megatron: exact", "ratios_by_condition")
+    assert ratios["whole price"] > 2 * ratios["FlashAttention-3"], "the job has activated that kernel"
+    assert exact["step_ms"] > exact["to_host_ms"], "the step waits for the bus"
+    with_fast_bus_ms = ratios["FlashAttention-3 and PCIe 4"] * megatron["step_ms"]
     assert with_fast_bus_ms == pytest.approx((8 * shard + gradient + 2 * shard) / 1e3, rel=0.03), "and for the network"
     messages = 3 * 2 * (2 * 64 * 256)
     assert exact["exchanged_gb"] * 1e9 == pytest.approx(8 * weights + 2 * weights + gradient + messages, rel=0.01)
-    assert exact["python_calls"] > exact["launches"] > plain["launches"]
+    assert exact["python_calls"] > exact["launches"]
     assert exact["host_waits"] >= 3, "for each message"
     assert any(note.startswith("Left out") for note in result["notes"])
 
 
+def test_megatron_is_shown_beside_its_published_steps(capsys: pytest.CaptureFixture[str]):
+    result = bench(capsys, "--stages --published")
+    assert [target["met"] for target in result["targets"]] == [True] * 4
+    assert sum("not fitted" in name for name in result["ratios"]) == 1
+
+
 @pytest.mark.slow
-def test_the_groups_of_a_pipeline_exchange_and_compute_what_those_of_a_plain_one_do(capsys: pytest.CaptureFixture[str]):
+def test_the_groups_of_a_pipeline_compute_the_products_that_megatron_does(capsys: pytest.CaptureFixture[str]):
     """Each stage is a group on a host of its own. All but products and the links within a host is as good as free."""
     pytest.importorskip("transformers")
-    job = "--model tiny-experts --stages 2 --tp 2 --ep 2 --workers 4 --per-node 2 --batches 3 --batch-size 1"
+    job = "--model tiny-experts --stages 2 --tp 2 --ep 2 --workers 4 --per-node 2 --batches 4 --batch-size 1"
     slow = "--nvlink 10K --product-flops 10M"
-    result = bench(capsys, f"{job} {slow} --sequence-length 512 --recompute none --copies 1 --numerics exact")
-    plain, exact = (figures(result, f"tiny-experts on 2x1, tp 2, ep 2: {name}") for name in ("1F1B", "exact"))
-    weights = 3 * 256 * 256 / 2 + 2 * 3 * 256 * 512 / 2 + (8 + 768) * 256 / 2  # that a token meets in the last stage
-    products_ms = 3 * 6 * 512 * weights / 1e4
-    assert [plain["kernels_ms"], exact["kernels_ms"]] == pytest.approx([products_ms] * 2, rel=0.02)
+    result = bench(capsys, f"{job} {slow} --sequence-length 512 --recompute none --copies 1 --numerics exact --eager")
+    megatron, exact = (figures(result, f"tiny-experts on 2x1, tp 2, ep 2, parts: {x}") for x in ("Megatron", "exact"))
+    block = 3 * 256 * 256 + 2 * 3 * 256 * 512 + 8 * 256  # the weights that a token meets
+    weight_ms = 4 * 6 * 512 / 1e4
+    assert exact["products_part_ms"] == pytest.approx(weight_ms * (block + 768 * 256) / 2, rel=0.02), "the last stage"
+    assert megatron["products_part_ms"] == pytest.approx(weight_ms * (2 * block + 768 * 256) / 4, rel=0.02), "no stages"
     half_activation = 512 * 256
-    exchanges_ms = 3 * (4 + 4 + 2) * half_activation / 10  # around attention, experts and head
-    assert plain["step_ms"] > products_ms + exchanges_ms
-    assert exact["step_ms"] == pytest.approx(plain["step_ms"], rel=0.1)
+    exchanges_ms = 4 * (4 + 4 + 2) * half_activation / 10  # around attention, experts and head
+    assert exact["step_ms"] > exact["products_part_ms"] + exchanges_ms
+
+
+@pytest.mark.slow
+def test_repeated_passes_take_what_recorded_ones_do(capsys: pytest.CaptureFixture[str]):
+    pytest.importorskip("transformers")
+    job = "--model 1B --stages 2 --virtual-stages 2 --workers 4 --batches 8 --batch-size 1 --numerics exact"
+    results = (bench(capsys, f"{job} --recompute full --recomputed-share 0.25 {way}") for way in ("", "--every-pass"))
+    repeated, recorded = (figures(x, "1B on 2x2, parts: exact") | figures(x, "1B on 2x2: exact") for x in results)
+    for name in ("step_ms", "products_part_ms", "attention_part_ms", "small_kernels_part_ms", "launches"):
+        assert repeated[name] == pytest.approx(recorded[name], rel=0.005), name
+    for name in ("python_calls", "device_memory_gb"):
+        assert repeated[name] == pytest.approx(recorded[name], rel=0.05), name

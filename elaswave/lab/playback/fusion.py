@@ -224,7 +224,7 @@ def _maker_of(output: Any, storages: list[Any]) -> Callable[[list[Any]], Any]:
     return lambda _: torch.empty_strided(shape, strides, dtype=dtype, device=DEVICE)
 
 
-class _Recorded:
+class RecordedGraph:
     """A forward or backward graph, whose calls are written to a trace; from the third on, like ones are copied."""
 
     def __init__(self, trace: Trace, recorder: KernelRecorder, graph: GraphModule, _inputs: object) -> None:
@@ -321,7 +321,7 @@ class _Recorded:
 def backend_for(trace: Trace, recorder: KernelRecorder) -> Callable[..., Any]:
     """Return a backend whose compiled code writes to this trace, if it runs within its `recorder`."""
     return aot_autograd(
-        fw_compiler=partial(_Recorded, trace, recorder),
+        fw_compiler=partial(RecordedGraph, trace, recorder),
         decompositions=select_decomp_table,
         partition_fn=partial(min_cut_rematerialization_partition, compiler="inductor"),
         keep_inference_input_mutations=True,

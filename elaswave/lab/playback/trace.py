@@ -158,7 +158,9 @@ class Trace:
             self.stream = old.stream
             self.host_calls, self.python_calls = self.host_calls + old.host_calls, self.python_calls + old.python_calls
             if old.kind in ON_HOST:
-                self._append(old.kind, old.name, [i for index in old.after for i in moved(index).values()], old.num_bytes)
+                self._append(
+                    old.kind, old.name, [i for index in old.after for i in moved(index).values()], old.num_bytes
+                )
                 continue
             for index in old.after:
                 self.order_after(old.stream, moved(index))
