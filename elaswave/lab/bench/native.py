@@ -95,7 +95,16 @@ MODEL_PARALLEL = (  # a GPU has as many tokens as in the last of these
 PACKED = Setup(model="", workers=64, batch_size=1, recompute=Recompute.NONE, is_packed=True, is_compiled=True)
 PIPELINES = {  # with 1,024, 128 and 512 sequences in a step
     "8B": replace(PACKED, model="8B", stages=2, virtual_stages=2, tp=2, batches=64),
-    "70B": replace(PACKED, model="70B", stages=4, virtual_stages=4, tp=8, batches=64),
+    "70B": replace(
+        PACKED,
+        model="70B",
+        stages=4,
+        virtual_stages=4,
+        tp=8,
+        batches=64,
+        recompute=Recompute.SELECTIVE,
+        recomputed_share=0.2,
+    ),
     "30B-A3B": replace(PACKED, model="30B-A3B", stages=4, virtual_stages=2, tp=2, ep=8, batches=64),
 }
 H100 = Speeds(  # with 2.4 TB/s and 500 W
@@ -470,6 +479,8 @@ def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[
             result.targets += [at_most(f"{name}, {condition}", ratios[condition], goal) for condition in with_goal]
         step = steps[shown]
         if setup.stages > 1:
+            fits = f"{title}: {contender}, device_memory_gb"
+            result.targets.append(at_most(fits, step.memory_bytes / 1e9, megatron.MEMORY_BYTES / 1e9))
             result.notes.append(f"{title}, {contender}, hidden or not: {_largest(step.seconds_by_name, 4 * NAMED_MAX)}")
             result.notes.append(f"{title}, {contender}, around the tail: {_largest(step.tail_by_name, 2 * NAMED_MAX)}")
         else:
