@@ -22,14 +22,17 @@ from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.execution.memory_meter import MemoryMeter
 from elaswave.engines.pipeline.execution.trials import Trials
 from elaswave.engines.pipeline.layers import boundary, compilation, messages
+from elaswave.engines.pipeline.models import attention_kernels
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 from elaswave.engines.pipeline.parallel.sharded_layers import ShardedLayers
 from elaswave.engines.pipeline.phases import vote
+from elaswave.engines.pipeline.phases.warm_up import WarmUp
 from elaswave.engines.pipeline.recovery import restore
 from elaswave.engines.pipeline.recovery.reports import RecoveryReports
 from elaswave.lab.playback import fusion, kernels, mirrored_workers
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder, bytes_of
 from elaswave.lab.playback.llama import COMPUTED_IN, MASKED_ATTENTION
+from elaswave.lab.playback.python_calls import uncounted
 from elaswave.lab.playback.recorded_device import TRACE, Event, Nccl, Stream, replace
 from elaswave.lab.playback.setup import SHAPES, Setup
 from elaswave.lab.playback.trace import Kind
@@ -101,13 +104,15 @@ def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[
     replace(Trials, "try_pass", lambda *_: None)  # as are these
     replace(compilation, "BACKEND", fusion.backend_for(TRACE, recorder))
     replace(compilation, "check_compiler", lambda _: None)
+    replace(WarmUp, "_warm_up", lambda *_: None)  # for the layers of other stages
+    _replace_everywhere(attention_kernels.kernel_for, lambda *_, **__: attention_kernels.Varlen)
     replace(MemoryMeter, "begin", lambda *_, **__: None)  # a real job measures ever fewer steps
     replace(attention, "_all_installed_for", lambda _: ["FA3"])
     replace(attention_registry, "activate_flash_attention_impl", partial(setattr, told, "attention"))
     _make_up_headers(setup, header, told)
     _record_messages()
     rows = setup.tokens // setup.batches * SHAPES[setup.model].active_experts
-    _wrap(ModelParallelGroup, "_read_sizes", _share_evenly, rows)
+    _wrap(ModelParallelGroup, "read_counts", _share_evenly, rows)
     return told
 
 
@@ -119,10 +124,11 @@ def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) ->
 
 
 def _share_evenly(group: ModelParallelGroup, original: Callable[..., Any], rows: int, table: torch.Tensor) -> Any:
-    """Record the read of a group's counts, and return the sizes for perfectly balanced routers of so many rows each."""
+    """Record the read of a group's counts, and return those of perfectly balanced routers of so many rows each."""
     with group.alone():  # the recorded device has only zeros
-        sizes = original(group, table)
-    return ([rows // group.size] * group.size,) * 2 if table.is_meta else sizes
+        counts = original(group, table)
+    with uncounted():
+        return counts.fill_(rows // counts.size(1))
 
 
 def _digest_on_host(values: torch.Tensor, *_: object) -> int:
