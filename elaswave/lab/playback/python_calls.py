@@ -13,7 +13,16 @@ from torch._library import simple_registry
 
 from elaswave.lab.playback.trace import Trace
 
-STAND_INS = "kernels", "mirrored_stages", "mirrored_workers", "python_calls", "recorded_device", "trace"
+STAND_INS = (
+    "fusion",
+    "kernels",
+    "mirrored_stages",
+    "mirrored_workers",
+    "python_calls",
+    "recorded_device",
+    "repeats",
+    "trace",
+)
 """Modules that take the place of compiled code, or of exchanges whose time is assumed."""
 UNCOUNTED_FILES = {
     *(str(Path(__file__).with_stem(name)) for name in STAND_INS),
@@ -21,11 +30,17 @@ UNCOUNTED_FILES = {
 }
 
 
+class Counting:
+    """Whether calls count at present. Taking the profiler away instead would make Python rewrite all running code."""
+
+    is_on = True
+
+
 def count_calls(trace: Trace) -> None:
     """Start counting this thread's function calls in `trace.python_calls`."""
 
     def count(frame: FrameType, event: str, _: object) -> None:
-        if event in ("call", "c_call") and frame.f_code.co_filename not in UNCOUNTED_FILES:
+        if Counting.is_on and event in ("call", "c_call") and frame.f_code.co_filename not in UNCOUNTED_FILES:
             trace.python_calls += 1
 
     sys.setprofile(count)
@@ -34,9 +49,8 @@ def count_calls(trace: Trace) -> None:
 @contextmanager
 def uncounted() -> Generator[None]:
     """Suspend `count_calls` within this context, for Python code that a real job would not run in this way."""
-    counter = sys.getprofile()
-    sys.setprofile(None)
+    was_on, Counting.is_on = Counting.is_on, False
     try:
         yield
     finally:
-        sys.setprofile(counter)
+        Counting.is_on = was_on

@@ -79,8 +79,7 @@ class HeldLayers:
         self.weights = weights
         self._gradients = gradients
         self._meters = meters
-        self._options = options
-        self.compiler = options.compiler
+        self.options = options
         self.device = CPU
         self.host_copies: HostCopies | None = None
         self.float32_parameters = () if weights.dtype is torch.float32 else layers.float32_parameters
@@ -199,7 +198,7 @@ class HeldLayers:
         self.generator_keys[number] = layers.keys_of_generators(number, module)
         note_rows = partial(self._note_renormalized, number) if layers.norm_limits else None
         name = layers.names[number]
-        prepare_layer(module, replace(self._options, name=name, sharder=layers.sharder(number), note_rows=note_rows))
+        prepare_layer(module, replace(self.options, name=name, sharder=layers.sharder(number), note_rows=note_rows))
         self.parameters[number] = layers.parameters_in(number, module)
         self._host_parameters[number] = self._in_compute_dtype(self.parameters[number])
         if self.device != CPU or is_blank:  # moving replaces the parameters, also a script's, so they are listed again
@@ -222,7 +221,7 @@ class HeldLayers:
         """Keep the passes in this context out of the step's records, and compile nothing for them."""
         self._records_passes = False
         try:
-            with nullcontext() if self.compiler is None else torch.compiler.set_stance(EAGER):
+            with nullcontext() if self.options.compiler is None else torch.compiler.set_stance(EAGER):
                 yield
         finally:
             self._records_passes = True

@@ -19,10 +19,11 @@ from elaswave.errors import ConfigError
 Context = AbstractContextManager[Any]
 
 ATTENTIONS = {
-    torch.ops.aten._scaled_dot_product_flash_attention.default,
-    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default,
-    torch.ops.aten._scaled_dot_product_efficient_attention.default,
-    torch.ops.aten._scaled_dot_product_cudnn_attention.default,
+    "elaswave::document_attention",  # it draws nothing itself, as it gets the seed of its dropout
+    "aten::_scaled_dot_product_flash_attention",
+    "aten::_scaled_dot_product_flash_attention_for_cpu",
+    "aten::_scaled_dot_product_efficient_attention",
+    "aten::_scaled_dot_product_cudnn_attention",
 }
 
 
@@ -78,7 +79,7 @@ class _Recomputing(ExitStack):
 
 def _keep_attention(_context: object, operator: Any, /, *arguments: Any, **named: Any) -> CheckpointPolicy:
     """Keep the output of attention, unless it has dropout: without its draws, the later ones would be others."""
-    if operator not in ATTENTIONS:
+    if operator.name() not in ATTENTIONS:
         return CheckpointPolicy.PREFER_RECOMPUTE
     names = (argument.name for argument in operator._schema.arguments)
     has_dropout = (dict(zip(names, arguments, strict=False)) | named).get("dropout_p")

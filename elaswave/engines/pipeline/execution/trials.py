@@ -58,12 +58,12 @@ class Trials:
             self.try_pass(segment)
         for number in range(start, stop):
             held.watches[number].begin()
-        if held.compiler is not None:
-            self._compilations = held.compiler.compilations
+        if held.options.compiler is not None:
+            self._compilations = held.options.compiler.compilations
 
     def after_pass(self, segment: Segment) -> None:
         """Find the buffers that the pass has changed; raise ConfigError if an output depends on one of them."""
-        if (compiler := self._held.compiler) is not None and compiler.compilations != self._compilations:
+        if (compiler := self._held.options.compiler) is not None and compiler.compilations != self._compilations:
             self.compiled_for.append(segment.samples[1])
         watches = self._held.watches
         written = {n: changed for n in range(segment.start, segment.stop) if (changed := watches[n].end())}
