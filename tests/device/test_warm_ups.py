@@ -24,7 +24,7 @@ def test_layers_on_a_device_find_the_code_of_the_warm_up(monkeypatch):
     before = torch.accelerator.memory_allocated()
     WarmUp(Mock(config=from_mapping({}), run_folder=None), worker).prepare([0])
     assert torch.accelerator.memory_allocated() <= before
-    compilations = worker.held.compiler.compilations
+    compilations = worker.held.options.compiler.compilations
     compute([hold(worker, range(4))], [(0, 0, 4)], 0)
-    assert worker.held.compiler.compilations == compilations >= 2
+    assert worker.held.options.compiler.compilations == compilations >= 2
     torch.compiler.reset()

@@ -20,11 +20,12 @@ precision = "bf16" if {"varlen", "chunks"} & {*sys.argv} else "fp32"
 degree = 2 if "groups" in sys.argv else 1
 name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"
 sizes = {"vocabulary": 20_000, "sequence_length": 128} if "chunks" in sys.argv else {"sequence_length": 8}
+model = {"name": name, "layers": 2, "width": 16, "heads": 2, "dropout": 0.1, **sizes}
 config = from_mapping(
     {
         "model": {}
         if "llama" in sys.argv
-        else {"name": name, "layers": 2, "width": 16, "heads": 2, "dropout": 0.1, **sizes},
+        else model,
         "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2, "precision": precision},
         "optimizer": {"warmup_steps": 1},
         "parallelism": {"stages": int(sys.argv[2]), "tensor": degree, "expert": degree},
