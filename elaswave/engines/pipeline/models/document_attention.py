@@ -49,7 +49,7 @@ def _for_kernels(x: Tensor, size: int) -> Tensor:
     return x.flatten(0, 1).unflatten(0, x.shape[:2]) if x.stride(-1) == 1 else x.contiguous()
 
 
-@torch.library.custom_op("elaswave::attention_seed", mutates_args=(), tags=torch.Tag.nondeterministic_seeded)
+@torch.library.custom_op("elaswave::attention_seed", mutates_args=(), tags=[torch.Tag.nondeterministic_seeded])
 def _draw_seed(query: Tensor) -> Tensor:
     """Draw the seed of dropout; `query` only keeps a compiler from merging the draws of several calls.
 
