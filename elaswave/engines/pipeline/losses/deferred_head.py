@@ -17,8 +17,8 @@ from elaswave.engines.pipeline.layers.split_backward import splittable_forward
 from elaswave.engines.pipeline.layers.transforms import LayerOptions, Wrappers
 from elaswave.engines.pipeline.losses.auxiliary import WithAuxiliary
 from elaswave.engines.pipeline.losses.chunk_size import chunk_tokens
-from elaswave.engines.pipeline.losses.next_token import ZLoss, next_token_loss
-lazy from elaswave.engines.pipeline.losses.pending_logits import PendingLogits, Ranks
+from elaswave.engines.pipeline.losses.next_token import Ranks, ZLoss, next_token_loss
+lazy from elaswave.engines.pipeline.losses.pending_logits import PendingLogits
 lazy from elaswave.engines.pipeline.losses.stand_in import NeedsValues, StandIn, with_pending_logits
 
 
@@ -27,7 +27,7 @@ class DeferredHead:
     """Defers the logits of the last layer, which is named `layer`."""
 
     layer: str
-    group: "Ranks"  # noqa: UP037 (a field would resolve the lazy import)
+    group: Ranks
     z_loss: ZLoss | None
 
     def wrappers(self, layer: nn.Module, options: LayerOptions) -> Wrappers:

@@ -25,6 +25,16 @@ class Pending(Protocol):
     def expect_factor(self, factor: float) -> None: ...
 
 
+class Ranks(Protocol):
+    """The ranks that may each have a slice of the vocabulary; see `parallel.group`."""
+
+    tensor: int
+
+    def own_range(self, length: int) -> range: ...
+
+    def all_gather(self, part: torch.Tensor, dim: int, length: int) -> torch.Tensor: ...
+
+
 def next_token_loss(output: HeadOutput, targets: torch.Tensor) -> torch.Tensor:
     """Return the cross entropy of a micro-batch, summed over its targets that count."""
     if pending := pending_in(output):

@@ -8,25 +8,15 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
 from elaswave.engines.pipeline.losses.head_gradients import HeadGradients
-from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, Deferred, ZLoss
+from elaswave.engines.pipeline.losses.next_token import IGNORED_LABEL, Deferred, Ranks, ZLoss
 from elaswave.engines.pipeline.losses.softmax import Formula, eager_softmax, fused_softmax
-
-
-class Ranks(Protocol):
-    """The ranks that may each have a slice of the vocabulary; see `parallel.group`."""
-
-    tensor: int
-
-    def own_range(self, length: int) -> range: ...
-
-    def all_gather(self, part: Tensor, dim: int, length: int) -> Tensor: ...
 
 
 def own_indices(group: Ranks, vocabulary: int, tokens: Tensor) -> tuple[Tensor, Tensor]:
