@@ -16,9 +16,10 @@ if "varlen" in sys.argv:
 precision = "bf16" if "varlen" in sys.argv else "fp32"
 degree = 2 if "groups" in sys.argv else 1
 name = "elaswave.lab.bench.workloads.mixture:qwen" if degree > 1 else "gpt"
+built_in = {"name": name, "layers": 2, "width": 16, "heads": 2, "sequence_length": 8, "dropout": 0.1}
 config = from_mapping(
     {
-        "model": {"name": name, "layers": 2, "width": 16, "heads": 2, "sequence_length": 8, "dropout": 0.1},
+        "model": {} if "llama" in sys.argv else built_in,
         "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2, "precision": precision},
         "optimizer": {"warmup_steps": 1},
         "parallelism": {"stages": int(sys.argv[2]), "tensor": degree, "expert": degree},

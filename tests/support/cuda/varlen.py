@@ -2,7 +2,6 @@
 
 import sys
 import warnings
-from functools import cache
 
 import torch
 
@@ -42,7 +41,7 @@ def forward(query, key, value, bounds, key_bounds, longest, longest_key, dropout
 
 
 def backward(gradient, query, key, value, output, logsumexp, bounds, _, longest, *others, scale):
-    tell()
+    sys.stdout.write(f"{TOLD}\n")
     _, dropout, _, state, _ = others
     scores, factors = weights_of(query, key, bounds, longest, dropout, state, scale)
     weights = (scores - logsumexp.cpu()[..., None]).exp()
@@ -50,11 +49,6 @@ def backward(gradient, query, key, value, output, logsumexp, bounds, _, longest,
     of_scores = weights * (g @ v.mT * factors - (g * o).sum(2, keepdim=True)) * scale
     gradients = zip((of_scores @ k, of_scores.mT @ q, (weights * factors).mT @ g), (query, key, value), strict=True)
     return tuple(x.unflatten(0, (like.size(1), -1)).sum(1).transpose(0, 1).to(like) for x, like in gradients)
-
-
-@cache
-def tell():
-    sys.stdout.write(f"{TOLD}\n")
 
 
 def install():

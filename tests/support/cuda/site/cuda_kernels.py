@@ -17,6 +17,7 @@ LAUNCH_NOTHING = {
 MIX_DEVICES = {"copy_", "_foreach_copy_", "index", "_index_put_impl_"}
 
 driver = ctypes.CDLL("libcuda.so.1")
+synchronize = driver.cudaStreamSynchronize  # ctypes keeps it at its first use, which a step would seem to have changed
 # torch releases Python's lock around its kernels; extensions such as flash-attn keep it.
 launch = (ctypes.PyDLL("libcuda.so.1") if os.environ.get("STAND_IN_KEEPS_LOCK") else driver).stand_in_launch
 libraries = {namespace: torch.library.Library(namespace, "IMPL") for namespace in ("aten", "fsdp")}
@@ -119,7 +120,7 @@ def kernel_for(name, operation):
                 raise RuntimeError(f"Expected all tensors to be on the same device, but {name} got {operands.devices}")
             stream = ctypes.c_void_p(torch._C._cuda_getCurrentRawStream(operands.gpu.index))
             is_blocking_copy = name == "copy_" and CPU in operands.devices and not any(arguments[2:])
-            if error := (driver.cudaStreamSynchronize if is_blocking_copy else launch)(stream):
+            if error := (synchronize if is_blocking_copy else launch)(stream):
                 raise torch.AcceleratorError(f"CUDA error {error}")
             result = draw(compute, arguments, options, operands.gpu) if draws else compute(*arguments, **options)
             return operands.to_device(result)
