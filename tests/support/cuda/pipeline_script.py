@@ -23,9 +23,7 @@ sizes = {"vocabulary": 20_000, "sequence_length": 128} if "chunks" in sys.argv e
 model = {"name": name, "layers": 2, "width": 16, "heads": 2, "dropout": 0.1, **sizes}
 config = from_mapping(
     {
-        "model": {}
-        if "llama" in sys.argv
-        else model,
+        "model": {} if "llama" in sys.argv else model,
         "training": {"steps": course.STEPS, "train_batch_size": 4, "micro_batch_size": 2, "precision": precision},
         "optimizer": {"warmup_steps": 1},
         "parallelism": {"stages": int(sys.argv[2]), "tensor": degree, "expert": degree},

@@ -17,6 +17,7 @@ LAUNCH_NOTHING = {
 MIX_DEVICES = {"copy_", "_foreach_copy_", "index", "_index_put_impl_"}
 
 driver = ctypes.CDLL("libcuda.so.1")
+synchronize = driver.cudaStreamSynchronize  # ctypes keeps it at its first use, which a step would seem to have changed
 # torch releases Python's lock around its kernels; extensions such as flash-attn keep it.
 launch = (ctypes.PyDLL("libcuda.so.1") if os.environ.get("STAND_IN_KEEPS_LOCK") else driver).stand_in_launch
 synchronize = driver.cudaStreamSynchronize  # ctypes notes it in `driver`, which within a step would be a change
