@@ -23,7 +23,6 @@ import torch
 
 from elaswave.base.ranges import Range
 from elaswave.communicator.torch_group import TorchGroup
-from elaswave.engines.pipeline.phases.reduction import ShardScales
 from elaswave.engines.pipeline.shards.buckets import BucketKey, Buckets
 from elaswave.engines.pipeline.shards.gradients import StageGradients
 from elaswave.state.numerics.flat_sums import to_float
@@ -79,6 +78,7 @@ class EarlyReduction:
 
     Args:
         groups: the process group of each bucket that has other members.
+        scales: see `Rescaler.scales_in_shard`.
         stream: the stream in which it runs.
 
     Attributes:
@@ -90,7 +90,7 @@ class EarlyReduction:
         gradients: StageGradients,
         pieces: Sequence[Piece],
         groups: Mapping[BucketKey, TorchGroup],
-        scales: ShardScales,
+        scales: Sequence[tuple[int, int, int]],
         stream: torch.Stream,
     ) -> None:
         self._gradients = gradients

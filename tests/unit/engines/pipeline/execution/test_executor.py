@@ -166,6 +166,21 @@ def test_the_last_pass_tells_layer_by_layer_which_sums_are_complete(workers, sta
         assert not same_sums(calls[-2][1], final), "it has told while there was work left"
 
 
+@pytest.mark.parametrize("squares", [False, True])
+@pytest.mark.parametrize("checkpointing", [False, True])
+def test_a_pass_by_layers_has_the_same_bits_when_it_is_recomputed_or_squared(checkpointing: bool, squares: bool):
+    def sums(on_summed: Callable[[int, int], None] | None) -> Sums:
+        crew = crew_of(range(2), stages=2)
+        for member, worker in enumerate(crew.stages):
+            other = empty_stage(worker.layers, checkpointing=checkpointing)
+            other.loss.has_single_samples = squares
+            crew.stages[member] = hold(other, worker.held.numbers, worker.weights.buckets.keys)
+        crew.compute(crew.plan.tasks, on_summed=on_summed)
+        return crew.sums()
+
+    assert same_sums(sums(lambda *_: None), sums(None))
+
+
 @pytest.mark.parametrize("polls_left", range(1, 7))
 def test_a_loss_around_the_last_pass_leaves_sums_that_the_rest_completes(polls_left: int):
     crew = crew_of(range(2), stages=2, schedule=Schedule.SPLIT)
