@@ -111,7 +111,7 @@ def _attention(
 ) -> tuple[Tensor, None]:
     """Take (batch, heads, sequence, size), and return (batch, sequence, heads, size) and no weights."""
     mask, sinks = attention_mask, options.get(SINKS)
-    common = {"scale": options.get("scaling"), "dropout": options.get("dropout", 0.0), "sinks": sinks}
+    common: dict[str, Any] = {"scale": options.get("scaling"), "dropout": options.get("dropout", 0.0), "sinks": sinks}
     if isinstance(mask, Tensor) and sinks is not None:
         return _masked_with_sinks(query, key, value, mask, **common).transpose(1, 2).contiguous(), None
     if isinstance(mask, DocumentMask) and not torch.compiler.is_compiling() and mask.is_plain:
@@ -122,8 +122,8 @@ def _attention(
     if others or options.get("softcap") is not None:
         raise ValueError(f"attention by documents doesn't take {', '.join(others) or 'softcap'}")
     mask = DocumentMask() if mask is None else mask
-    inputs = [x.transpose(1, 2) for x in (query, key, value)]
-    output = attend_by_documents(*inputs, mask.starts, window=mask.window, **common)
+    query, key, value = (x.transpose(1, 2) for x in (query, key, value))
+    output = attend_by_documents(query, key, value, mask.starts, window=mask.window, **common)
     return (output.contiguous() if mask.is_token is None else output * mask.is_token), None
 
 
