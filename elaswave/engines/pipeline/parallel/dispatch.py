@@ -17,9 +17,18 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from elaswave.base.patches import Patch
 from elaswave.engines.pipeline.layers.operators import Ordered
 from elaswave.engines.pipeline.parallel.group import Exchanges, ModelParallelGroup, group_of
 from elaswave.state.weight_shards import part_of
+
+UNKNOWN_LENGTHS = Patch(
+    name="unknown-lengths",
+    reads=("torch:_check",),
+    reason="The compiler learns that the number of an expert's rows is a size, and compiles once for all of them.",
+    tested="torch",
+    switch="Only with tensor or expert parallelism, for a mixture of experts.",
+)
 
 ROUNDS_MAX = 4
 MESSAGE_ELEMENTS = 1 << 21  # blocks of this mean size take a GPU longer to copy than the host takes for a message
@@ -122,7 +131,7 @@ class _Routes:
                 )
             )
 
-    def begin_dispatch(self, exchanges: Exchanges, turn: _Round, rows: Tensor, arrived: Tensor) -> Sequence[Tensor]:
+    def begin_dispatch(self, exchanges: Exchanges, turn: _Round, rows: Tensor, arrived: Tensor) -> list[Tensor]:
         """Begin to fill a round's part of `arrived`; return the blocks that are then to be joined there, if any."""
         size, rank = self.group.size, self.group.rank
         own = rows[turn.own_rows[rank]]
@@ -130,7 +139,7 @@ class _Routes:
             blocks = arrived.split_with_sizes(turn.blocks)
             exchanges.begin(self._own_messages(turn, rows), self._messages_of(blocks))
             torch.split_with_sizes_copy(own, turn.own_blocks[rank], out=blocks[rank::size])
-            return ()
+            return []
         sizes = [turn.blocks[peer::size] for peer in self._peers]
         totals = [*map(sum, sizes)]
         shared = rows.new_empty(sum(totals), rows.shape[1])
@@ -221,7 +230,7 @@ def _dispatch(
         begun = (routes.begin_dispatch(exchanges, turn, rows, arrived[turn.rows]) for turn in routes.rounds)
         following = next(begun)
         for turn in routes.rounds:
-            blocks, following = following, next(begun, ())
+            blocks, following = following, next(begun, [])
             exchanges.await_next()
             part = torch.cat(blocks, out=arrived[turn.rows]) if blocks else arrived[turn.rows]
             if matrices is None:
@@ -287,7 +296,7 @@ def _save(is_dispatch: bool, ctx: Any, inputs: tuple[Any, ...], output: tuple[Te
     ctx.save_for_backward(matrices, loads, multiplied if matrices is not None and matrices.requires_grad else None)
 
 
-def _backward(transpose: Ordered, ctx: Any, gradient: Tensor | None, *_: object) -> tuple[Tensor | None, ...]:
+def _backward(transpose: Ordered, ctx: Any, gradient: Tensor | None, *_others: object) -> tuple[Tensor | None, ...]:
     if gradient is None:
         return (None,) * 7
     matrices, loads, multiplied = ctx.saved_tensors

@@ -33,7 +33,7 @@ Shift = Callable[[Messages, Messages], Wait | None]
 
 OVERLAP_ELEMENTS = 1 << 22  # a smaller exchange takes a GPU less time than the launches that would hide it
 
-_groups = WeakValueDictionary[int, "ModelParallelGroup"]()
+_groups: WeakValueDictionary[int, ModelParallelGroup] = WeakValueDictionary()
 _handles = count()
 
 
