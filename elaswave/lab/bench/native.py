@@ -313,6 +313,7 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
             raise ConfigError(_option(name), value, "give at least 1")
     if arguments.workers < 2:
         raise ConfigError("--workers", arguments.workers, "give at least 2, as one worker exchanges nothing")
+    sizes: dict[str, Any] = counts | degrees_of(arguments, arguments.workers, "--workers")
     setup = Setup(
         model=arguments.model,
         workers=arguments.workers,
@@ -324,8 +325,7 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
         stages=arguments.stages,
         virtual_stages=arguments.virtual_stages,
         recomputed_share=arguments.recomputed_share,
-        **counts,
-        **degrees_of(arguments, arguments.workers, "--workers"),
+        **sizes,
     )
     _check_layout(setup)
     return setup if setup.stages == 1 else _checked_pipeline(setup, arguments)

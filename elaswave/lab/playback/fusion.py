@@ -300,7 +300,8 @@ class RecordedGraph:
         if _name(node) == "clone" and _is_view(node):
             return arguments[0]
         Counting.is_on = counts
-        result = (with_effects_dense if target is with_effects else target)(*arguments, **options)
+        function: Any = with_effects_dense if target is with_effects else target
+        result = function(*arguments, **options)
         Counting.is_on = False
         return result
 

@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.errors import BenchError
 from elaswave.lab.playback.setup import Setup, Speeds
@@ -369,12 +369,13 @@ class _Worker:
             for totals, figures in zip((counts, by_name, by_part), its, strict=True):
                 for key, value in figures.items():
                     totals[key] += share * value
+        counted: dict[str, Any] = {name: counts[name] for name in COUNTED}
         return Played(
             step_s=self.ends[indices[-1]] - self.ends[indices[0] - 1],
             host_s=sum(self._issuing_s[index] for index in indices),
             seconds_by_name=dict(by_name),
             seconds_by_part=dict(by_part),
-            **{name: counts[name] for name in COUNTED},
+            **counted,
         )
 
 
