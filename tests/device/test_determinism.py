@@ -15,6 +15,7 @@ from elaswave.core.joining import SoloClient
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.pipeline.optimizer.makers import optimizer_maker
+from elaswave.engines.pipeline.settings import choose_attention
 from elaswave.job import loop_of
 from elaswave.launch.worker.status import this_worker
 from elaswave.state.numerics import threads
@@ -82,16 +83,26 @@ def test_what_the_fast_kernel_cannot_do_has_the_bits_of_torch(fault, kernels, ca
     assert torch.equal(weights, train(layer=lambda x: attend(x, dropout)))
 
 
+def attend_packed(x, dropout=0.0):
+    x, bounds = x.view(-1, 2, 2), torch.tensor([0, 1, 4], dtype=torch.int32).to(DEVICE)
+    arguments = bounds, bounds, 3, 3, dropout, True, False
+    return torch.ops.aten._flash_attention_forward(x, x, x, *arguments, window_size_left=1, window_size_right=0)[0]
+
+
 @pytest.mark.parametrize(("fault", "expected"), [("", "FA3"), ("noisy", "FA2"), ("dropout", "FA2")])
 def test_packed_documents_reach_the_fast_kernel_after_its_trial(fault, expected, kernels):
-    def attend_packed(x):
-        x, bounds = x.view(-1, 2, 2), torch.tensor([0, 1, 4], dtype=torch.int32).to(DEVICE)
-        arguments = bounds, bounds, 3, 3, 0.1 * (fault == "dropout"), True, False
-        return torch.ops.aten._flash_attention_forward(x, x, x, *arguments, window_size_left=1, window_size_right=0)[0]
-
     kernels.fault = fault
-    train(layer=attend_packed)
+    train(layer=lambda x: attend_packed(x, 0.1 * (fault == "dropout")))
     assert kernels.calls[-12:] == [expected] * 12
+
+
+def test_with_fast_numerics_a_pipeline_gives_it_only_packed_documents_and_needs_no_equal_bits(kernels):
+    kernels.fault = "noisy"
+    assert choose_attention(ew.load_config(None, ["--training.numerics=fast"]), DEVICE) == "FA3"
+    x = torch.randn(2, 8).to(DEVICE)
+    attend_packed(x)
+    attend(x)
+    assert kernels.calls[-2:] == ["FA3", "cuDNN"]
 
 
 def test_an_implementation_that_the_script_activates_stays(kernels):

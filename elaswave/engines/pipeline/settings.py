@@ -11,7 +11,7 @@ import contextlib
 
 import torch
 
-from elaswave.config import Config, Numerics
+from elaswave.config import Config
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.launch.worker.arrival import is_late, starts_as_main
@@ -59,9 +59,7 @@ def adopt_length(member: Member, last_step: int) -> None:
 
 
 def choose_attention(config: Config, on_device: torch.device) -> str:
-    """Activate the deterministic attention with which the training began, or the fastest one; return its name."""
-    if config.training.numerics is Numerics.FAST:
-        return ""
+    """Activate the attention with which the training began, or the fastest one; return its name."""
     manifest = resumed_manifest(config)
     stored = None if manifest is None else manifest.attention
     return attention.choose(on_device, stored, warns=starts_as_main() or is_late())

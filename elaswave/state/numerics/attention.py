@@ -163,7 +163,7 @@ class _Router:
             or arguments.get("return_debug_mask")
             or any(arguments.get(name) is not None for name in UNTRIED)
             or (op.startswith(INNER) and arguments["cum_seq_q"] is None)  # torch's own kernel has been chosen
-            or not torch.are_deterministic_algorithms_enabled()
+            or not (torch.are_deterministic_algorithms_enabled() or op.startswith(INNER))  # cuDNN takes the others
         ):
             return False
         variant = CallVariant.of(arguments)
@@ -175,11 +175,14 @@ class _Router:
 
 
 def passes_trial(run: Callable[[Any], Sequence[torch.Tensor]], default: object, candidate: object) -> bool:
-    """Return whether `run` works with the `candidate` kernels, agrees with torch's `default`, and repeats its bits."""
+    """Return whether `run` works with the `candidate` kernels, and agrees with torch's `default`.
+
+    In deterministic mode, it must also repeat its bits.
+    """
     try:
         expected = run(default)
         first = run(candidate)
-        repeats = (run(candidate) for _ in range(TRIAL_ROUNDS - 1))
+        repeats = (run(candidate) for _ in range(TRIAL_ROUNDS - 1) if torch.are_deterministic_algorithms_enabled())
         return all(map(_is_close, first, expected, strict=True)) and all(
             all(map(torch.equal, first, r, strict=True)) for r in repeats
         )

@@ -10,6 +10,7 @@ import pytest
 import torch
 from support import pretended
 from support.configured import train
+from support.huggingface import save_config
 from support.scripts import grouped_script
 from support.training import (
     HELD_S,
@@ -232,10 +233,10 @@ def test_a_script_sees_whole_weights_through_a_kill(degree, starter, folder: Pat
 def test_a_compiled_job_keeps_its_bits_through_a_kill_in_a_group(degree: str, tmp_path: Path) -> None:
     """The GPT has dropout. The mixture's survivors see other numbers of rows than the healthy job's workers."""
     settings = [*PATIENT, degree, "--training.compile=true"]
-    if degree == TENSOR:
-        job_options = {"steps": 6, "overrides": settings}
-    else:
-        job_options = {"script": [grouped_script.__file__, str(tmp_path / "seen.pt"), *settings]}
+    if degree != TENSOR:
+        save_config(tmp_path / "model", "qwen3_moe")
+        settings += ["--model.name=transformers", f"--model.path={tmp_path / 'model'}"]
+    job_options = {"steps": 6, "overrides": settings}
     with closing(Starter("support.always_overlap")) as starter:
         with MiniJob(starter, tmp_path / "healthy", workers=2, **job_options) as job:
             expected = digests(job.wait(400))

@@ -403,6 +403,8 @@ class ScriptFollower:
         for path in sorted(differing):
             # Hooks and modules can be tried only by a worker that has them.
             is_code = path[-1] in HOOKS and not self._slots_in_copies(path) and path in changed_here
+            if path[-1] in HOOKS and (head := self._held.options.head):  # one that only reads logits changes bits, too
+                is_code |= any(x in head.hooked for x in self._copies_of(self._owner_of(path)[0]).values())
             # No trial can clear a difference in these, nor in modes, whole objects, a module's parts or the loss.
             if is_code or path == MODES or len(path) == 1 or self._owner_of(path)[1][0] in PARTS or path[0] == ":loss":
                 return readable(path), DIFFERS

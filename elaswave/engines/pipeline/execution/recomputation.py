@@ -80,7 +80,7 @@ class _Recomputing(ExitStack):
 def _keep_attention(_context: object, operator: Any, /, *arguments: Any, **named: Any) -> CheckpointPolicy:
     """Keep the output of attention, unless it has dropout: without its draws, the later ones would be others."""
     if operator.name() not in ATTENTIONS:
-        return CheckpointPolicy.PREFER_RECOMPUTE
+        return CheckpointPolicy.MUST_RECOMPUTE  # or torch would keep what a group's exchanges have gathered
     names = (argument.name for argument in operator._schema.arguments)
     has_dropout = (dict(zip(names, arguments, strict=False)) | named).get("dropout_p")
-    return CheckpointPolicy.PREFER_RECOMPUTE if has_dropout else CheckpointPolicy.MUST_SAVE
+    return CheckpointPolicy.MUST_RECOMPUTE if has_dropout else CheckpointPolicy.MUST_SAVE

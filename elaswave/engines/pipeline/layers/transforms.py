@@ -5,7 +5,7 @@ wrappers lie around an earlier one's, so the order of `TRANSFORMS` decides the b
 script's module shares its hooks with the copy that computes.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
@@ -47,6 +47,9 @@ class Head(Protocol):
 
     @property
     def layer(self) -> str: ...
+
+    @property
+    def hooked(self) -> Container[nn.Module]: ...
 
     def wrappers(self, layer: nn.Module, options: LayerOptions) -> Wrappers: ...
 

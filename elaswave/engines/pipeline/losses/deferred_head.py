@@ -4,9 +4,11 @@ The head's linear module returns a stand-in, which records what the model then d
 layer's output has `PendingLogits` in its place. Logits stay whole for any code that needs more than that.
 """
 
+import operator
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import nn
@@ -24,11 +26,16 @@ lazy from elaswave.engines.pipeline.losses.stand_in import NeedsValues, StandIn,
 
 @dataclass(frozen=True, slots=True)
 class DeferredHead:
-    """Defers the logits of the last layer, which is named `layer`."""
+    """Defers the logits of the last layer, which is named `layer`.
+
+    Attributes:
+        hooked: the modules whose hooks have kept logits whole, which changes the last digits.
+    """
 
     layer: str
     group: Ranks
     z_loss: ZLoss | None
+    hooked: WeakSet[nn.Module] = field(default_factory=WeakSet)
 
     def wrappers(self, layer: nn.Module, options: LayerOptions) -> Wrappers:
         """Yield the wrappers of the last layer and its head, unless that is no plain linear module."""
@@ -38,7 +45,7 @@ class DeferredHead:
         linear = modules.get(options.model.head_name) if options.model else None
         if type(linear) is nn.Linear and linear is not layer and _has_plain_forward(linear):
             around = [layer, *(module for module in modules.values() if linear in module.modules())]
-            run = None if options.compiler is None else options.compiler.wrapper_for("loss", nn.Identity())
+            run = None if options.compiler is None else options.compiler.compiled("the loss", operator.call)
             calls = _HeadCalls(self, linear, around, run)
             yield from ((linear, calls.of_linear), (layer, calls.of_layer))
 
@@ -103,5 +110,6 @@ class _HeadCalls:
 
     def _is_hooked(self) -> bool:
         """Return whether a hook would miss the logits. A global forward hook, as a profiler's, gets the stand-in."""
-        has_own = any(x._forward_hooks or x._backward_hooks or x._backward_pre_hooks for x in self._around)
-        return has_own or bool(nn.modules.module._global_backward_hooks or nn.modules.module._global_backward_pre_hooks)
+        hooked = [x for x in self._around if x._forward_hooks or x._backward_hooks or x._backward_pre_hooks]
+        self._head.hooked.update(hooked)
+        return bool(hooked or nn.modules.module._global_backward_hooks or nn.modules.module._global_backward_pre_hooks)

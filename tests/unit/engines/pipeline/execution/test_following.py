@@ -11,13 +11,27 @@ from types import MethodType, SimpleNamespace
 
 import pytest
 import torch
-from support.stages import WIDTH, Calls, Vectors, compute, empty_stage, first_stage, hold, loss_with_cuts, squared_error
+from support.stages import (
+    VOCABULARY,
+    WIDTH,
+    Calls,
+    Vectors,
+    compute,
+    empty_stage,
+    first_stage,
+    hold,
+    loss_with_cuts,
+    squared_error,
+)
 from torch import nn
 from torch.nn.utils import parametrize, prune
 from torch.utils.data import TensorDataset
+from transformers import LlamaConfig, LlamaForCausalLM
 
 import elaswave as ew
 from elaswave.engines.pipeline.layers.layers import Layers
+from elaswave.engines.pipeline.losses import deferred_head
+from elaswave.engines.pipeline.models.loaded import LoadedLM
 from elaswave.errors import ConfigError
 
 X = torch.randn(8, WIDTH, generator=torch.Generator().manual_seed(1))
@@ -301,8 +315,11 @@ class TwoStages:
 
     def __init__(self, make, loss_of=lambda net: lambda output, targets: output.sum()):
         self.nets = [make(), make()]
-        self.stages = [empty_stage(Layers(net, seed=0, loss=loss_of(net)), source=Vectors()) for net in self.nets]
-        self.way = [(0, 0, 2), (1, 2, len(self.nets[0]))]
+        self.begin([empty_stage(Layers(net, seed=0, loss=loss_of(net)), source=Vectors()) for net in self.nets])
+
+    def begin(self, stages):
+        self.stages = stages
+        self.way = [(0, 0, 2), (1, 2, stages[0].layers.num_layers)]
         for member, start, stop in self.way:
             self.stages[member].follow_script()
             hold(self.stages[member], range(start, stop)).trials.step = 1
@@ -338,6 +355,22 @@ def test_a_change_on_one_worker_stops_the_job_whoever_holds_the_layer(name, memb
     job = TwoStages(network)
     job.step(1)
     CHANGES[name](job.nets[member])
+    with pytest.raises(ConfigError, match="on some workers only"):
+        job.step(2)
+
+
+@pytest.mark.parametrize("part", ["lm_head", ""])
+def test_a_hook_that_keeps_the_logits_whole_on_one_worker_stops_the_job(part, monkeypatch):
+    monkeypatch.setattr(deferred_head, "chunk_tokens", lambda *_: 4)
+    config = LlamaConfig(
+        vocab_size=VOCABULARY, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1
+    )
+    nets = [LlamaForCausalLM(config)]
+    nets.append(copy.deepcopy(nets[0]))
+    job = TwoStages.__new__(TwoStages)
+    job.begin([empty_stage(Layers(LoadedLM(net, checks_loss=True), seed=0)) for net in nets])
+    job.step(1)
+    nets[1].get_submodule(part).register_forward_hook(lambda *_: None)
     with pytest.raises(ConfigError, match="on some workers only"):
         job.step(2)
 

@@ -81,7 +81,7 @@ def test_kept_attention_is_computed_once(llama, monkeypatch, compiles):
 def test_attention_with_dropout_is_not_kept():
     flash = torch.ops.aten._scaled_dot_product_flash_attention.default
     policies = [recomputation._keep_attention(None, flash, *"qkv", *rest).name for rest in ((), (0.0, True), (0.1,))]
-    assert policies == ["MUST_SAVE", "MUST_SAVE", "PREFER_RECOMPUTE"]
+    assert policies == ["MUST_SAVE", "MUST_SAVE", "MUST_RECOMPUTE"]
 
 
 def test_a_layer_that_takes_a_gradient_itself_is_recomputed_twice():
