@@ -38,10 +38,10 @@ from elaswave.base.ranges import count
 from elaswave.communicator.checksums import Checksums
 from elaswave.communicator.group import Group
 from elaswave.communicator.guard import Guard
-from elaswave.communicator.process_group import completed_work
 from elaswave.communicator.spans import Messages, Spans, blocks, collect, equal_spans, spread
 from elaswave.config import Collectives
 from elaswave.errors import ConfigError, DeadlineExceeded
+lazy from elaswave.communicator.process_group import completed_work
 
 FORM_TIMEOUT_S = 60.0  # timeout for a process group to form
 OPERATION_TIMEOUT_S = 30.0  # timeout of one operation, from when all members have begun it

@@ -32,7 +32,6 @@ from elaswave.base.clock import Deadline
 from elaswave.base.device import serial
 from elaswave.communicator import reports
 from elaswave.communicator.checksums import Balance, Checksums, wrong_operations
-from elaswave.communicator.device_group import DeviceGroup, HostStaging
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import LEFT_BEHIND_S
@@ -53,8 +52,9 @@ from elaswave.run.event_fields import GROUP_FAILED, CommitFields
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import NCCL_FAULTS_FOLDER
 from elaswave.run.telling import tell_warning
+lazy from elaswave.communicator.device_group import DeviceGroup, HostStaging
 
-Carrying = Group | TorchGroup | DeviceGroup
+type Carrying = Group | TorchGroup | DeviceGroup
 Via = Callable[[Group], Carrying]  # group -> the backend for its tensors
 
 FAILURES_MAX = 3  # after so many failed process groups, use the built-in transport until the membership changes

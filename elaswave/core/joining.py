@@ -31,9 +31,9 @@ from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import current_run_folder, has_begun, name_of
 from elaswave.state.checkpoint.stored_settings import refuse_unread, with_stored_final_rate
-from elaswave.state.numerics import attention
 from elaswave.state.numerics.exemptions import exemptions
 from elaswave.state.numerics.threads import pin_threads
+lazy from elaswave.state.numerics import attention
 
 SLACK_S = 10.0  # the coordinator ends a paused job; workers wait a little longer than it does
 

@@ -12,10 +12,10 @@ from elaswave.base.internals import FSDP_INTERNALS, PIPELINE_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.base.releases import check_torch_for_fsdp
 from elaswave.base.user_code import is_user_code
-from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
+lazy from elaswave.communicator.process_group import ElasticProcessGroup
 lazy from elaswave.engines.loop.engine import ReplicatedEngine
 lazy from elaswave.engines.pipeline.engine import PipelineEngine
 lazy from elaswave.engines.sharded.engine import ShardedEngine
@@ -99,7 +99,7 @@ def sharded_engine() -> type[ShardedEngine]:
 
 def _has_earlier_group() -> bool:
     """Return whether an earlier training of this script has left its elastic group as torch's default group."""
-    return isinstance(dist.group.WORLD, ElasticProcessGroup)
+    return dist.is_initialized() and isinstance(dist.group.WORLD, ElasticProcessGroup)
 
 
 def _knows_fully_shard() -> bool:

@@ -19,7 +19,7 @@ from elaswave.run.run_folder import current_run_folder, write_config
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import Manifest
 from elaswave.state.checkpoint.stored_settings import initial_checkpoint, origins
-from elaswave.state.numerics import attention
+lazy from elaswave.state.numerics import attention
 
 
 def resumed_manifest(config: Config) -> Manifest | None:

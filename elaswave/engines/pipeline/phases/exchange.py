@@ -12,7 +12,6 @@ from elaswave.communicator.torch_group import TorchGroup
 from elaswave.config import ZeroLayout
 from elaswave.core.collective_backend import Via
 from elaswave.core.member import Member
-from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.execution.group_exchange import MODEL_PARALLEL, interrupt_step
 from elaswave.engines.pipeline.phases.open_step import LocalSchedule, OpenStep
 from elaswave.engines.pipeline.replanning.online_planner import OnlinePlanner
@@ -22,6 +21,7 @@ from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.optimizer import DeviceOptimizer
 from elaswave.state.zero.stepper import Update
+lazy from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 lazy from elaswave.engines.pipeline.phases.early_reduction import EarlyReduction, Piece, pieces_of
 lazy from elaswave.engines.pipeline.phases.unsharded_steps import UnshardedSteps
 

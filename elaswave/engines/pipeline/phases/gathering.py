@@ -8,7 +8,6 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device, in_blocks
 from elaswave.base.ranges import intersect
-from elaswave.communicator.device_group import block_elements
 from elaswave.communicator.spans import blocks
 from elaswave.core.collective_backend import Carrying, Via
 from elaswave.core.member import Member
@@ -20,6 +19,7 @@ from elaswave.engines.pipeline.shards.sharded_state import ShardedState
 from elaswave.state.zero.optimizer import DeviceOptimizer
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.stepper import runs_in_shard
+lazy from elaswave.communicator.device_group import block_elements
 
 
 def gather_weights(

@@ -7,7 +7,6 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device
 from elaswave.base.ranges import count as num_elements
-from elaswave.communicator.device_group import block_elements
 from elaswave.communicator.spans import Spans, blocks, spread
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.core.collective_backend import Carrying, Via
@@ -18,6 +17,7 @@ from elaswave.state.numerics.audit import SumAudit
 from elaswave.state.numerics.flat_sums import to_float
 from elaswave.state.zero import stepper
 from elaswave.state.zero.optimizer import DeviceOptimizer
+lazy from elaswave.communicator.device_group import block_elements
 
 ShardScales = Sequence[tuple[int, int, int]]  # see `Rescaler.scales_in_shard`
 
