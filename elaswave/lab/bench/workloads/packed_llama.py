@@ -87,9 +87,9 @@ def in_pipeline(llama: PackedLlama) -> Iterator[float]:
         yield float("nan")
         for attempt in job.attempts():
             with attempt:
-                loss = model.forward_backward(attempt.micro_batches)
+                model.forward_backward(attempt.micro_batches)
                 optimizer.step()
-            yield float(loss)
+            yield attempt.loss
 
 
 def in_transformers(llama: PackedLlama) -> Iterator[float]:
