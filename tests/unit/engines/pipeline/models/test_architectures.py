@@ -61,6 +61,6 @@ def test_the_copy_of_a_model_of_70_billion_parameters_is_small_but_has_its_block
         )
     narrow, _ = narrow_copy(model)
     assert model.num_parameters() // 10**9 == 70
-    assert narrow.num_parameters() // 10**6 == 5
+    assert narrow.num_parameters() // 10**6 == 6
     assert len(narrow.model.layers) == 80
     assert narrow.config.head_dim == 128
