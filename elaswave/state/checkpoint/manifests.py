@@ -33,8 +33,9 @@ MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
 NOTES_OF_WRITER = ("transformers_version", "_name_or_path")  # keys of a config.json that say nothing of its model
 REPORTED = ("data", "training", "optimizer")
 """Sections whose other settings may be changed; the user is told that the bits will differ."""
-WITHOUT_EFFECT = tuple(
-    ("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split", "max_epochs", "tokenizer")
+WITHOUT_EFFECT = (
+    *(("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split", "max_epochs", "tokenizer")),
+    *(("training", key) for key in ("activation_checkpointing", "keep_attention")),
 )
 """Settings of these sections that change no bit, unless they change the identity of the data, too."""
 VALUE_CHARACTERS_MAX = 300  # a longer list is told by its first change

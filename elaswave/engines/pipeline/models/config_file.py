@@ -97,7 +97,7 @@ def _is_rope_key(key: str) -> bool:
 def untrained_parts(model: Any, config: Any, unused_tensors: Sequence[str]) -> str:
     """Say what the files declare, and the model that transformers has made of `config` lacks; empty if nothing."""
     text = config.get_text_config()
-    code = inspect.getsource(sys.modules[type(model).__module__])
+    code = inspect.getsource(sys.modules[type(model).__module__]) + inspect.getsource(type(text))
     declared = {field.name for field in dataclasses.fields(text)}
     parts = [
         f"{key} = {value}"

@@ -19,6 +19,7 @@ from support.scripts.pretrained_script import make_model
 from elaswave.config import from_mapping
 from elaswave.engines.pipeline.data.completion import complete
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.models.config_file import untrained_parts
 from elaswave.errors import ConfigError
 from elaswave.reports.history import build_history
 from elaswave.reports.summary import course_rows
@@ -201,6 +202,12 @@ def test_an_override_without_effect_is_refused(in_file, overrides, told):
     edit_config(**in_file)
     with pytest.raises(ConfigError, match=told):
         complete(config_of(model={"config": overrides}))
+
+
+def test_a_value_that_only_the_config_reads_is_not_named():
+    config = transformers.Gemma3TextConfig(num_hidden_layers=1)
+    with torch.device("meta"):
+        assert untrained_parts(transformers.Gemma3ForCausalLM(config), config, ()) == ""
 
 
 def test_the_job_names_what_the_config_declares_and_it_does_not_train():

@@ -15,6 +15,7 @@ from elaswave.engines.pipeline.layers import compilation
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.huggingface import CausalLM
 from elaswave.errors import ConfigError
+from elaswave.state.checkpoint.manifests import changes_in
 
 BLOCKS = 4
 FLASH = "aten::_scaled_dot_product_flash_attention_for_cpu"
@@ -76,6 +77,12 @@ def test_kept_attention_is_computed_once(llama, monkeypatch, compiles):
     assert kernels["aten::silu"] == repeated["aten::silu"] >= 2 * BLOCKS
     assert repeated[FLASH] == 2 * BLOCKS
     assert kernels[FLASH] == BLOCKS
+
+
+def test_a_resume_may_recompute_otherwise_without_a_warning():
+    recomputing = {"activation_checkpointing": 0.5, "keep_attention": True}
+    before, after = (from_mapping({"training": x}).model_dump(mode="json") for x in ({}, recomputing | {"threads": 2}))
+    assert changes_in(before, after, ["training"]) == ["training.threads = 2, was 1"]
 
 
 def test_attention_with_dropout_is_not_kept():
