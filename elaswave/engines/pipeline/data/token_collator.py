@@ -34,7 +34,7 @@ def _inputs_and_targets(model: LoadedLM, collate: Collate, samples: list[Any]) -
     """Collate samples, and split a transformers batch into its inputs and the next-token targets from its labels."""
     batch = collate(samples)
     if not isinstance(batch, Mapping):  # it is a pair of inputs and targets already
-        return batch
+        return with_mask_if_counted(model, *batch) if isinstance(batch, tuple | list) and len(batch) == 2 else batch
     _check_keys(batch)
     inputs = dict(batch)
     labels = inputs.pop("labels", None)
@@ -44,13 +44,21 @@ def _inputs_and_targets(model: LoadedLM, collate: Collate, samples: list[Any]) -
             labels = labels.masked_fill(inputs["attention_mask"] == 0, IGNORED_LABEL)
     if "position_ids" in inputs:
         labels = labels.masked_fill(_keep_documents_apart(model, inputs), IGNORED_LABEL)
-    targets = shifted(labels)
-    is_token = inputs.get("attention_mask", inputs.get("token_mask"))
-    if is_token is not None and is_token.shape == targets.shape:
-        follows_tokens = (is_token == 0) & (is_token.cumsum(1) > 0)
-        if (targets[follows_tokens] != IGNORED_LABEL).any():  # only a mask gives that padding transformers' outputs
-            inputs["documents"] = MASKED
-    return inputs, targets
+    return with_mask_if_counted(model, inputs, shifted(labels))
+
+
+def with_mask_if_counted(model: LoadedLM, inputs: Any, targets: Any) -> tuple[Any, Any]:
+    """Return a batch that asks for a mask of all pairs if the loss may read the outputs at its padding on the right.
+
+    Only with that mask are they those of transformers.
+    """
+    is_token = inputs.get("attention_mask", inputs.get("token_mask")) if isinstance(inputs, Mapping) else None
+    if is_token is None or is_token.dim() != 2:
+        return inputs, targets
+    is_read = (is_token == 0) & (is_token.cumsum(1) > 0)
+    if model.has_its_loss and isinstance(targets, torch.Tensor) and targets.shape == is_token.shape:
+        is_read &= targets != IGNORED_LABEL
+    return ({**inputs, "documents": MASKED} if is_read.any() else inputs), targets
 
 
 def _keep_documents_apart(model: LoadedLM, inputs: dict[str, torch.Tensor]) -> torch.Tensor:

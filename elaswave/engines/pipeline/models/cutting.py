@@ -63,7 +63,7 @@ from elaswave.launch.worker.arrival import starts_as_main
 
 PROBE_SHAPE = (3, 5)  # of tokens; sequence shards then differ in size, and end within a sample
 OWN_ATTENTION = "{} keeps its own attention, which needs a mask for packed or padded batches"
-UNUSUAL_PADDING = "a batch has padding inside a sample, or its loss counts the padding, so attention needs a mask"
+UNUSUAL_PADDING = "a batch has padding inside a sample, or its loss may count the padding, so attention needs a mask"
 COST_OF_MASKS = "It then computes all pairs of a sample's tokens; by estimate, that doubles a step of 8,192 on GPUs"
 
 

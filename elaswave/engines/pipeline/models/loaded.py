@@ -31,6 +31,7 @@ class LoadedLM(CutLM):
 
     def __init__(self, model: Any, *, checks_loss: bool) -> None:
         """Cut the script's model into layers, and check on a few tokens that they compute what the model does."""
+        self.has_its_loss = checks_loss  # otherwise the script gives one, which may read any logit
         self.whole_model = model.get_base_model() if is_instance(model, "peft", "PeftModel") else model
         if getattr(self.whole_model, "is_quantized", False):
             raise model_error(

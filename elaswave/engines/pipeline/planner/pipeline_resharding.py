@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
-from itertools import accumulate, pairwise
+from itertools import accumulate, compress, pairwise
 
 import numpy as np
 
@@ -134,8 +134,11 @@ def cuts_of(
         limit=limits,
         delays=delays if kind is CutKind.BUBBLE_AWARE else (),
     )
-    if parallel.virtual_stages > 1 and kind is CutKind.WHOLE and len({*capacities}) == 1 < len(capacities):
-        balanced = balance_stages(bounds, costs, len(capacities), math.ceil(count / capacities[0]), parallel.schedule)
+    staffed = [capacity for capacity in capacities if capacity]  # a team may lack a stage, whose chunks are empty
+    if parallel.virtual_stages > 1 and kind is CutKind.WHOLE and len({*staffed}) == 1 < len(staffed):
+        of_staffed = (0, *compress(bounds[1:], chunks))
+        even = balance_stages(of_staffed, costs, len(staffed), math.ceil(count / staffed[0]), parallel.schedule)
+        balanced = tuple(even[number] for number in accumulate(map(bool, chunks), initial=0))
         if memory_limit.holds(layers_held_by_stages([balanced], len(capacities)), capacities):
             bounds = balanced
     return (bounds,) * count

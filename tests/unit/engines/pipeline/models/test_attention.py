@@ -2,6 +2,7 @@
 
 import copy
 import logging
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -126,6 +127,15 @@ def test_any_number_of_documents_can_be_sent(tokens, is_described):
     inputs = first.annotated({"input_ids": torch.zeros_like(positions), "position_ids": positions})
     assert (inputs["documents"] is not None) == is_described
     assert isinstance(boundary.cross(inputs, "first", may_be_cut=True), boundary.Activations)
+
+
+@pytest.mark.parametrize(
+    ("checks_loss", "label", "has_mask"), [(True, -100, False), (True, 1, True), (False, -100, True)]
+)
+def test_padding_that_a_loss_may_read_gets_the_mask_also_in_a_pair_of_inputs_and_targets(checks_loss, label, has_mask):
+    pair = {"input_ids": torch.ones(1, 3), "attention_mask": torch.tensor([[1, 1, 0]])}, torch.tensor([[1, 1, label]])
+    inputs, _ = token_collator(SimpleNamespace(has_its_loss=checks_loss), [], lambda _: pair)([])
+    assert ("documents" in inputs) == has_mask
 
 
 def test_a_compiled_block_has_one_graph_for_any_documents(monkeypatch):

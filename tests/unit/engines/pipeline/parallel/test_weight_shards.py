@@ -38,6 +38,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.base.degrees import NO_GROUPS, Degrees
 from elaswave.config import Model
+from elaswave.engines.pipeline.data.token_collator import with_mask_if_counted
 from elaswave.engines.pipeline.layers.experts import balance_experts, counting_loads
 from elaswave.engines.pipeline.layers.layers import Layers
 from elaswave.engines.pipeline.models.comparison import shifted
@@ -134,9 +135,10 @@ def test_a_scripts_model_with_unusual_batches(inputs):
     }
     batches = [({"input_ids": tokens} | further.get(inputs, {}), shifted(tokens))]
     given = copy.deepcopy(stock)
-    group = Group(LoadedLM(given, checks_loss=True), Degrees(tensor=4))
+    model = LoadedLM(given, checks_loss=True)
+    group = Group(model, Degrees(tensor=4))
     group.ranks[0].compare_with_whole(None)
-    assert_alike(group.run(batches), stock_gradients(stock, batches))
+    assert_alike(group.run([with_mask_if_counted(model, *batches[0])]), stock_gradients(stock, batches))
     torch.testing.assert_close(given.state_dict(), stock.state_dict(), rtol=0, atol=0)
 
 

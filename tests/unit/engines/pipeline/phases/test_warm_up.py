@@ -80,7 +80,7 @@ def test_no_cut_compiles_after_a_warm_up(make, training, graphs):
     warm_up.prepare([0])
     assert torch.equal(torch.get_rng_state(), states[0])
     assert random.getstate() == states[1]
-    assert graphs.count("forward") == graphs.count("backward") >= 2
+    assert graphs.count("forward") - 2 == graphs.count("backward") >= 2  # the loss makes its own gradients
     graphs.clear()
     loss = whole(parts)
     first, second = (worker_of(make(), Rows(), **training)[0] for _ in range(2))
