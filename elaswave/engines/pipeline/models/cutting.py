@@ -365,7 +365,7 @@ class ModuleLayer(ShellLayer):
         result = received._replace(hidden=output.last_hidden_state)
         if self._has_router_loss and (logits := output.get("router_logits")):
             earlier = [] if received.router_logits is None else [received.router_logits]
-            result = result._replace(router_logits=torch.cat([*earlier, torch.stack(logits)]))
+            result = result._replace(router_logits=torch.cat([*earlier, *(x[None] for x in logits)]))
         return tuple(result) if any(part is not None for part in result[1:]) else result.hidden
 
 

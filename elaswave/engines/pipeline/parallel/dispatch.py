@@ -9,8 +9,9 @@ small ones that would cost the host more than a copy costs the device, so they s
 """
 
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from itertools import accumulate, chain
+from math import gcd
 from typing import Any, NamedTuple
 
 import torch
@@ -32,6 +33,7 @@ UNKNOWN_LENGTHS = Patch(
 
 ROUNDS_MAX = 4
 MESSAGE_ELEMENTS = 1 << 21  # blocks of this mean size take a GPU longer to copy than the host takes for a message
+PRODUCT_ELEMENTS = 1 << 21  # a product of this size fills a GPU by itself, with a tile for each multiprocessor
 GROUPED_ALIGNMENT = 16  # bytes that `grouped_mm` needs between rows
 
 
@@ -71,7 +73,10 @@ def combine(group: ModelParallelGroup, rows: Tensor, matrices: Tensor | None, co
 def _count_rows(handle: Tensor, own_counts: Tensor, size: int, num_own: int) -> tuple[Tensor, Tensor, Tensor]:
     group = group_of(handle)
     table = own_counts.new_empty(size, 2, len(own_counts))
-    group.exchange(range(size), [torch.stack([own_counts, ~own_counts])] * size, table.unbind())
+    receives = [*enumerate(table.unbind())]
+    own = torch.stack([own_counts, ~own_counts], out=receives.pop(group.rank)[1])
+    with group.exchanges() as exchanges:
+        exchanges.begin([(peer, own) for peer, _ in receives], receives)
     first = part_of(len(own_counts), size, group.rank).start
     loads = table[:, 0, first : first + num_own].sum(0)
     on_host = group.read_counts(table)
@@ -82,117 +87,114 @@ def _empty_counts(handle: Tensor, own_counts: Tensor, size: int, num_own: int) -
     return handle.new_empty(size, len(own_counts)), own_counts.new_empty(num_own), handle.new_empty(())
 
 
-class _Round(NamedTuple):
-    """Some of this rank's experts, and as large a share of each other rank's.
-
-    Attributes:
-        experts: among this rank's own.
-        rows: of these experts, among those that arrive.
-        blocks: their lengths, by expert and then by sender.
-        own_rows, own_blocks: by receiver, this rank's sorted rows for it, and the lengths of their blocks.
-    """
-
-    experts: slice
-    rows: slice
-    blocks: list[int]
-    own_rows: list[slice]
-    own_blocks: list[list[int]]
+@cache
+def _shares(num_experts: int, size: int, num_rounds: int) -> list[slice]:
+    """Return the experts that each of `size` ranks multiplies in each round, by rank and then by round."""
+    held = [part_of(num_experts, size, rank) for rank in range(size)]
+    parts = [(own.start, part_of(len(own), num_rounds, number)) for own in held for number in range(num_rounds)]
+    return [slice(first + part.start, first + part.stop) for first, part in parts]
 
 
 class _Routes:
-    """The messages of one dispatch or combine, of rows with this `width`. All ranks choose alike, by the `table`."""
+    """The messages of one dispatch or combine, of rows with this `width`. All ranks choose alike, by the `table`.
+
+    The device waits while the first messages are made, so each tensor is cut once, for all rounds and ranks.
+
+    Attributes:
+        experts: by round, some of this rank's own.
+        loads: the numbers of rows of this rank's experts.
+        lengths: by round, the number of rows that arrive.
+    """
 
     def __init__(self, handle: Tensor, table: Tensor, width: int) -> None:
-        group = group_of(handle)
-        self.group = group
-        self._peers = [rank for rank in range(group.size) if rank != group.rank]
+        self.group = group = group_of(handle)
+        size, rank = group.size, group.rank
+        self._peers = [peer for peer in range(size) if peer != rank]
         counts: list[list[int]] = table.tolist()
-        own_counts = counts[group.rank]
-        held = [part_of(len(own_counts), group.size, rank) for rank in range(group.size)]
-        own = held[group.rank]
-        elements = width * sum(map(sum, counts)) // group.size
-        num_rounds = min(ROUNDS_MAX, len(held[-1])) if elements >= group.overlap_elements else 1
-        self._are_blocks_messages = len(held[0]) == num_rounds or elements >= MESSAGE_ELEMENTS * len(own_counts)
-        by_expert = [*zip(*(row[own.start : own.stop] for row in counts), strict=True)]
+        self._own_counts = counts[rank]
+        num_experts = len(self._own_counts)
+        elements = width * sum(map(sum, counts)) // size
+        num_rounds = min(ROUNDS_MAX, num_experts // size) if elements >= group.overlap_elements else 1
+        self._are_blocks_messages = num_experts <= size * num_rounds or elements >= MESSAGE_ELEMENTS * num_experts
+        self._shares = _shares(num_experts, size, num_rounds)
+        own = self._shares[rank * num_rounds : (rank + 1) * num_rounds]
+        first = own[0].start
+        by_expert = [*zip(*[row[first : own[-1].stop] for row in counts], strict=True)]
+        self.experts = [slice(share.start - first, share.stop - first) for share in own]
         self.loads = [*map(sum, by_expert)]
-        starts, own_starts = ([*accumulate(sizes, initial=0)] for sizes in (self.loads, own_counts))
-        self.rounds = list[_Round]()
-        for number in range(num_rounds):
-            parts = {size: part_of(size, num_rounds, number) for size in {*map(len, held)}}
-            shares = [experts[parts[len(experts)].start : parts[len(experts)].stop] for experts in held]
-            first, stop = parts[len(own)].start, parts[len(own)].stop
-            self.rounds.append(
-                _Round(
-                    experts=slice(first, stop),
-                    rows=slice(starts[first], starts[stop]),
-                    blocks=[*chain.from_iterable(by_expert[first:stop])],
-                    own_rows=[slice(own_starts[share.start], own_starts[share.stop]) for share in shares],
-                    own_blocks=[own_counts[share.start : share.stop] for share in shares],
-                )
-            )
+        self._blocks = [[*chain(*by_expert[experts])] for experts in self.experts]  # by expert and then by sender
+        self.lengths = [*map(sum, self._blocks)]
 
-    def begin_dispatch(self, exchanges: Exchanges, turn: _Round, rows: Tensor, arrived: Tensor) -> list[Tensor]:
-        """Begin to fill a round's part of `arrived`; return the blocks that are then to be joined there, if any."""
+    def cut(self, rows: Tensor) -> list[Sequence[Tensor]]:
+        """Cut this rank's sorted rows by round, and then by the rank that has their experts."""
+        starts = [*accumulate(self._own_counts, initial=0)]
+        parts = rows.split_with_sizes([starts[share.stop] - starts[share.start] for share in self._shares])
+        step = len(self.experts)
+        return [parts[number::step] for number in range(step)]
+
+    def begin_dispatch(self, exchanges: Exchanges, turn: int, rows: Sequence[Tensor], arrived: Tensor) -> list[Tensor]:
+        """Begin to send a round's `cut` rows and to fill `arrived`; return the blocks that are to be joined there."""
         size, rank = self.group.size, self.group.rank
-        own = rows[turn.own_rows[rank]]
+        sizes, sends = self._blocks[turn], self._own_messages(turn, rows)
         if self._are_blocks_messages:
-            blocks = arrived.split_with_sizes(turn.blocks)
-            exchanges.begin(self._own_messages(turn, rows), self._messages_of(blocks))
-            torch.split_with_sizes_copy(own, turn.own_blocks[rank], out=blocks[rank::size])
+            blocks = arrived.split_with_sizes(sizes)
+            exchanges.begin(sends, self._messages_of(blocks))
+            torch.split_with_sizes_copy(rows[rank], sizes[rank::size], out=blocks[rank::size])
             return []
-        sizes = [turn.blocks[peer::size] for peer in self._peers]
-        totals = [*map(sum, sizes)]
-        shared = rows.new_empty(sum(totals), rows.shape[1])
-        exchanges.begin(
-            self._own_messages(turn, rows), [*zip(self._peers, shared.split_with_sizes(totals), strict=True)]
-        )
-        others = shared.split_with_sizes([*chain.from_iterable(sizes)])
-        per_rank = len(turn.own_blocks[rank])
-        by_sender = (
-            *others[: rank * per_rank],
-            *own.split_with_sizes(turn.own_blocks[rank]),
-            *others[rank * per_rank :],
-        )
-        return [block for expert in range(per_rank) for block in by_sender[expert::per_rank]]
+        by_peer = [sizes[peer::size] for peer in self._peers]
+        totals = [*map(sum, by_peer)]
+        shared = arrived.new_empty(sum(totals), arrived.shape[1])
+        exchanges.begin(sends, [*zip(self._peers, shared.split_with_sizes(totals), strict=True)])
+        others = shared.split_with_sizes([*chain(*by_peer)])
+        step = len(sizes) // size
+        by_sender = *others[: rank * step], *rows[rank].split_with_sizes(sizes[rank::size]), *others[rank * step :]
+        return [block for expert in range(step) for block in by_sender[expert::step]]
 
-    def begin_combine(self, exchanges: Exchanges, turn: _Round, results: Tensor, returned: Tensor) -> None:
-        """Begin to send a round's `results` to where their rows came from, and to receive this rank's in `returned`."""
+    def begin_combine(self, exchanges: Exchanges, turn: int, results: Tensor, returned: Sequence[Tensor]) -> None:
+        """Begin to send a round's `results` to where their rows came from, and to fill the `cut` rows `returned`."""
         size, rank = self.group.size, self.group.rank
-        blocks = results.split_with_sizes(turn.blocks)
+        sizes = self._blocks[turn]
+        blocks = results.split_with_sizes(sizes)
         if self._are_blocks_messages:
             sends = self._messages_of(blocks)
         else:
             shared = torch.cat([block for peer in self._peers for block in blocks[peer::size]])
-            totals = [sum(turn.blocks[peer::size]) for peer in self._peers]
+            totals = [*map(sum, [sizes[peer::size] for peer in self._peers])]
             sends = [*zip(self._peers, shared.split_with_sizes(totals), strict=True)]
         exchanges.begin(sends, self._own_messages(turn, returned))
-        torch.cat(blocks[rank::size], out=returned[turn.own_rows[rank]])
+        torch.cat(blocks[rank::size], out=returned[rank])
 
     def _messages_of(self, blocks: Sequence[Tensor]) -> list[tuple[int, Tensor]]:
         """Return a message for each block of another rank, given those of this rank's experts in a round."""
         return [(peer, block) for peer in self._peers for block in blocks[peer :: self.group.size]]
 
-    def _own_messages(self, turn: _Round, rows: Tensor) -> list[tuple[int, Tensor]]:
-        """Return the messages with this rank's sorted `rows` for the others' experts in a round."""
-        shared = [(peer, rows[turn.own_rows[peer]]) for peer in self._peers]
+    def _own_messages(self, turn: int, rows: Sequence[Tensor]) -> list[tuple[int, Tensor]]:
+        """Return the messages with this rank's `cut` rows for the others' experts in a round."""
         if not self._are_blocks_messages:
-            return shared
-        return [(peer, block) for peer, x in shared for block in x.split_with_sizes(turn.own_blocks[peer])]
+            return [(peer, rows[peer]) for peer in self._peers]
+        sizes = [self._own_counts[share] for share in self._shares[turn :: len(self.experts)]]
+        return [(peer, block) for peer in self._peers for block in rows[peer].split_with_sizes(sizes[peer])]
 
 
 def _is_grouped(rows: Tensor, matrices: Tensor) -> bool:
     """Return whether `grouped_mm` takes these, without a wait for the host: on GPUs only in bfloat16."""
-    is_aligned = not any(size * matrices.itemsize % GROUPED_ALIGNMENT for size in matrices.shape[1:])
-    return is_aligned and len(rows) > 0 and len(matrices) > 1 and (rows.is_cpu or rows.dtype is torch.bfloat16)
+    experts, inputs, outputs = matrices.shape
+    is_aligned = gcd(inputs, outputs) * matrices.itemsize % GROUPED_ALIGNMENT == 0
+    return is_aligned and rows.shape[0] > 0 and experts > 1 and (rows.is_cpu or rows.dtype is torch.bfloat16)
 
 
 def _products(rows: Tensor, matrices: Tensor, sizes: list[int], loads: Tensor, out: Tensor | None = None) -> Tensor:
-    """Multiply each expert's rows by its matrix; `sizes` has their numbers, and `loads` the same on the device."""
-    if _is_grouped(rows, matrices):
+    """Multiply each expert's rows by its matrix; `sizes` has their numbers, and `loads` the same on the device.
+
+    A grouped product can't write to `out`. Large products do so one by one, which saves the copy.
+    """
+    is_large = out is not None and out.numel() >= PRODUCT_ELEMENTS * len(sizes)
+    if not is_large and _is_grouped(rows, matrices):
         products = functional.grouped_mm(rows, matrices, offs=loads.cumsum(0, dtype=torch.int32))
         return products if out is None else out.copy_(products)
     out = rows.new_empty(len(rows), matrices.shape[2]) if out is None else out
-    for x, matrix, product in zip(rows.split_with_sizes(sizes), matrices, out.split_with_sizes(sizes), strict=True):
+    factors = rows.split_with_sizes(sizes), matrices.unbind()
+    for x, matrix, product in zip(*factors, out.split_with_sizes(sizes), strict=True):
         torch.mm(x, matrix, out=product)
     return out
 
@@ -225,21 +227,24 @@ def _dispatch(
     rows = rows.detach().contiguous()
     routes = _Routes(handle, table, rows.shape[1])
     arrived = rows.new_empty(length, rows.shape[1])
-    products = None if matrices is None or len(routes.rounds) == 1 else rows.new_empty(length, matrices.shape[2])
+    leaving, parts = routes.cut(rows), arrived.split_with_sizes(routes.lengths)
+    products = None if matrices is None or len(parts) == 1 else rows.new_empty(length, matrices.shape[2])
+    outs = () if products is None else products.split_with_sizes(routes.lengths)
     with routes.group.exchanges() as exchanges:
-        begun = (routes.begin_dispatch(exchanges, turn, rows, arrived[turn.rows]) for turn in routes.rounds)
+        begun = (routes.begin_dispatch(exchanges, turn, leaving[turn], part) for turn, part in enumerate(parts))
         following = next(begun)
-        for turn in routes.rounds:
+        for turn, experts in enumerate(routes.experts):
             blocks, following = following, next(begun, [])
             exchanges.await_next()
-            part = torch.cat(blocks, out=arrived[turn.rows]) if blocks else arrived[turn.rows]
+            if blocks:
+                torch.cat(blocks, out=parts[turn])
             if matrices is None:
                 continue
-            factors = part, matrices[turn.experts], routes.loads[turn.experts], loads[turn.experts]
-            if products is None:  # the only round
+            factors = parts[turn], matrices[experts], routes.loads[experts], loads[experts]
+            if outs:
+                _products(*factors, out=outs[turn])
+            else:  # the only round
                 products = _products(*factors)
-            else:
-                _products(*factors, out=products[turn.rows])
     if matrices is None or products is None:
         return arrived, rows.new_empty(0), rows.new_empty(0)
     if gradient is None:
@@ -260,12 +265,13 @@ def _combine(
     rows = rows.detach().contiguous()
     returned = _empty_results(rows, matrices, length)
     routes = _Routes(handle, table, returned.shape[1])
+    parts, returning = rows.split_with_sizes(routes.lengths), routes.cut(returned)
     with routes.group.exchanges() as exchanges:
-        for turn in routes.rounds:
-            results = rows[turn.rows]
+        for turn, experts in enumerate(routes.experts):
+            results = parts[turn]
             if matrices is not None:
-                results = _products(results, matrices[turn.experts], routes.loads[turn.experts], loads[turn.experts])
-            routes.begin_combine(exchanges, turn, results, returned)
+                results = _products(results, matrices[experts], routes.loads[experts], loads[experts])
+            routes.begin_combine(exchanges, turn, results, returning[turn])
         if matrices is None or gradient is None:
             return returned, rows.new_empty(0)
         return returned, _matrices_gradient(rows, gradient.contiguous(), matrices, routes.loads, loads)

@@ -41,20 +41,36 @@ def has_plain_experts(module: Any) -> bool:
     return not (is_converted or is_chosen or module.has_bias or module.has_post_expert_norm)
 
 
-class _Reordered(torch.autograd.Function):
-    """Repeats and permutes rows. Autograd's gradient of an index is slower, and adds rows in no fixed order."""
+class _Sorted(torch.autograd.Function):
+    """Repeats tokens as rows in an `order`. Autograd's gradient of an index is slower, and adds in no fixed order."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, order: Tensor, inverse: Tensor, repeats: int) -> Tensor:
-        ctx.save_for_backward(inverse)
-        ctx.repeats = repeats
-        return x[order if repeats == 1 else order // repeats]
+    def forward(ctx: Any, x: Tensor, order: Tensor, places: Tensor) -> Tensor:
+        """`places` is (tokens, choices), and has the row of each."""
+        ctx.save_for_backward(places)
+        return x[order // places.shape[1]]
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None, None]:  # type: ignore[override]
-        (inverse,) = ctx.saved_tensors
-        rows = gradient[inverse]
-        return rows if ctx.repeats == 1 else rows.unflatten(0, (-1, ctx.repeats)).sum(1), None, None, None
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:  # type: ignore[override]
+        (places,) = ctx.saved_tensors
+        return gradient[places].sum(1), None, None
+
+
+class _Mixed(torch.autograd.Function):
+    """Adds up each token's weighted rows. It keeps them sorted, so compiled code reads them once in each pass."""
+
+    @staticmethod
+    def forward(ctx: Any, rows: Tensor, weights: Tensor, order: Tensor, places: Tensor) -> Tensor:
+        ctx.save_for_backward(rows, weights, order, places)
+        return (rows[places] * weights[..., None]).sum(1)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, Tensor, None, None]:  # type: ignore[override]
+        rows, weights, order, places = ctx.saved_tensors
+        by_row = gradient[order // places.shape[1]]
+        of_rows = by_row * weights.flatten().gather(0, order)[:, None]
+        of_weights = (by_row * rows).sum(1).gather(0, places.flatten()).view_as(weights)
+        return of_rows.to(rows.dtype), of_weights.to(weights.dtype), None, None
 
 
 def through_experts(
@@ -74,8 +90,8 @@ def through_experts(
     own_counts = (choices[:, None] == torch.arange(num_experts, device=choices.device)).sum(0)
     counts, length = count_rows(group, own_counts, module.num_experts)
     order = choices.argsort(stable=True)  # after the host's wait, so that the device has work while messages are made
-    inverse = order.argsort()
-    rows = _Reordered.apply(hidden, order, inverse, chosen.shape[1])
+    places = order.argsort().view_as(chosen)
+    rows = _Sorted.apply(hidden, order, places)
     if own_code is None:
         up, down = module.gate_up_proj if module.has_gate else module.up_proj, module.down_proj
         if not module.is_transposed:
@@ -85,8 +101,8 @@ def through_experts(
     else:
         down = None
         results = _by_own_code(own_code, dispatch(group, rows, None, counts, length), counts.loads)
-    returned = _Reordered.apply(combine(group, results, down, counts, len(choices)), inverse, order, 1)
-    return (returned.unflatten(0, chosen.shape) * weights[..., None]).sum(1).to(hidden.dtype)
+    returned = combine(group, results, down, counts, len(choices))
+    return _Mixed.apply(returned, weights, order, places).to(hidden.dtype)
 
 
 def _by_own_code(forward: Callable[..., Tensor], rows: Tensor, loads: Tensor) -> Tensor:

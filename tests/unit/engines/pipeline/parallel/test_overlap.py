@@ -124,6 +124,8 @@ def test_no_bit_depends_on_whether_blocks_share_a_message(monkeypatch):
     assert_alike(shared, stock_gradients(stock, batches))
     monkeypatch.setattr(dispatch, "MESSAGE_ELEMENTS", 0)
     torch.testing.assert_close(group.run(batches), shared, rtol=0, atol=0)
+    monkeypatch.setattr(dispatch, "PRODUCT_ELEMENTS", 0)
+    assert_alike(group.run(batches), shared)
     for rank in group.groups:
         rank.overlap_elements = OVERLAP_ELEMENTS
     assert_alike(group.run(batches), shared)
