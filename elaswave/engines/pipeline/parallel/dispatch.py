@@ -36,6 +36,8 @@ MESSAGE_ELEMENTS = 1 << 21  # blocks of this mean size take a GPU longer to copy
 PRODUCT_ELEMENTS = 1 << 21  # a product of this size fills a GPU by itself, with a tile for each multiprocessor
 GROUPED_ALIGNMENT = 16  # bytes that `grouped_mm` needs between rows
 
+Routed = tuple[Tensor, Tensor, Tensor, Tensor, Tensor]
+
 
 class Counts(NamedTuple):
     """How many rows go to the experts.
@@ -49,15 +51,20 @@ class Counts(NamedTuple):
     loads: Tensor
 
 
-def count_rows(group: ModelParallelGroup, own_counts: Tensor, num_own: int) -> tuple[Counts, int]:
+def route_rows(
+    group: ModelParallelGroup, chosen: Tensor, num_experts: int, num_own: int
+) -> tuple[Counts, int, Tensor, Tensor]:
     """Tell all ranks this one's rows for each expert; also return how many will arrive for its `num_own` experts.
 
-    This is the only wait of the host. To the compiler, the number is unknown: its code is the same for any.
+    This is the only wait of the host. To the compiler, the number is unknown: its code is the same for any. Meanwhile
+    the device sorts by expert: the last results are each row's index in `chosen`, and the row of each entry there.
     """
-    table, loads, arriving = COUNT_ROWS(group.handle, own_counts, group.size, num_own)
+    choices = chosen.flatten()
+    own_counts = (choices[:, None] == torch.arange(num_experts, device=choices.device)).sum(0)
+    table, loads, arriving, order, places = ROUTE_ROWS(group.handle, choices, own_counts, group.size, num_own)
     length = arriving.item()
     torch._check(length >= 0)
-    return Counts(table, loads), length
+    return Counts(table, loads), length, order, places.view_as(chosen)
 
 
 def dispatch(group: ModelParallelGroup, rows: Tensor, matrices: Tensor | None, counts: Counts, length: int) -> Tensor:
@@ -70,7 +77,7 @@ def combine(group: ModelParallelGroup, rows: Tensor, matrices: Tensor | None, co
     return COMBINE(group.handle, rows, matrices, *counts, length, None)[0]
 
 
-def _count_rows(handle: Tensor, own_counts: Tensor, size: int, num_own: int) -> tuple[Tensor, Tensor, Tensor]:
+def _route_rows(handle: Tensor, choices: Tensor, own_counts: Tensor, size: int, num_own: int) -> Routed:
     group = group_of(handle)
     table = own_counts.new_empty(size, 2, len(own_counts))
     receives = [*enumerate(table.unbind())]
@@ -78,13 +85,18 @@ def _count_rows(handle: Tensor, own_counts: Tensor, size: int, num_own: int) -> 
     with group.exchanges() as exchanges:
         exchanges.begin([(peer, own) for peer, _ in receives], receives)
     first = part_of(len(own_counts), size, group.rank).start
-    loads = table[:, 0, first : first + num_own].sum(0)
-    on_host = group.read_counts(table)
-    return on_host, loads, on_host[:, first : first + num_own].sum()
+
+    def meanwhile() -> tuple[Tensor, Tensor, Tensor]:
+        order = choices.argsort(stable=True)
+        return table[:, 0, first : first + num_own].sum(0), order, order.argsort()
+
+    on_host, (loads, order, places) = group.read_counts(table, meanwhile)
+    return on_host, loads, on_host[:, first : first + num_own].sum(), order, places
 
 
-def _empty_counts(handle: Tensor, own_counts: Tensor, size: int, num_own: int) -> tuple[Tensor, Tensor, Tensor]:
-    return handle.new_empty(size, len(own_counts)), own_counts.new_empty(num_own), handle.new_empty(())
+def _empty_routed(handle: Tensor, choices: Tensor, own_counts: Tensor, size: int, num_own: int) -> Routed:
+    order, places = (own_counts.new_empty(choices.shape) for _ in range(2))
+    return handle.new_empty(size, len(own_counts)), own_counts.new_empty(num_own), handle.new_empty(()), order, places
 
 
 @cache
@@ -311,7 +323,7 @@ def _backward(transpose: Ordered, ctx: Any, gradient: Tensor | None, *_others: o
     return None, of_rows, None if multiplied is None else of_transposed.mT, None, None, None, None
 
 
-COUNT_ROWS = Ordered(_count_rows, _empty_counts)
+ROUTE_ROWS = Ordered(_route_rows, _empty_routed)
 DISPATCH = Ordered(_dispatch, _empty_dispatched)
 COMBINE = Ordered(_combine, _empty_combined)
 DISPATCH.set_backward(partial(_save, True), partial(_backward, COMBINE))

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from elaswave.base.degrees import NO_GROUPS, Degrees
+from elaswave.base.device_copies import begin_to_fetch, record_event
 from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline.layers.operators import Ordered
 from elaswave.state.weight_shards import part_of
@@ -141,15 +142,20 @@ class ModelParallelGroup:
             if receives.get(peer, output) is not output:
                 output.copy_(receives[peer])
 
-    def read_counts(self, table: Tensor) -> Tensor:
+    def read_counts[T](self, table: Tensor, meanwhile: Callable[[], T]) -> tuple[Tensor, T]:
         """Copy all ranks' counts to the host, which waits for them; `table` is (ranks, 2, experts).
 
         An aborted exchange leaves garbage, which must not become sizes, so each count comes with its bitwise NOT.
+        What `meanwhile` launches is not waited for; its result is returned, too.
         """
-        counts, complements = torch.empty_like(table, device="cpu").copy_(table).unbind(1)
+        counts, complements = begin_to_fetch(table).unbind(1)
+        copied = None if table.is_cpu else record_event(table.device)
+        result = meanwhile()
+        if copied is not None:
+            copied.synchronize()
         if self._shift and self._interrupt and not torch.equal(counts, ~complements):  # within `alone`, zeros arrive
             self._interrupt(RuntimeError("the counts of a group's tokens have arrived damaged"))
-        return counts.clone(memory_format=torch.contiguous_format)
+        return counts.clone(memory_format=torch.contiguous_format), result
 
     # -- among the ranks that share a micro-batch --------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from elaswave.base.patches import Patch
-from elaswave.engines.pipeline.parallel.dispatch import UNKNOWN_LENGTHS, combine, count_rows, dispatch
+from elaswave.engines.pipeline.parallel.dispatch import UNKNOWN_LENGTHS, combine, dispatch, route_rows
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 
 GROUPED_EXPERTS = Patch(
@@ -86,11 +86,7 @@ def through_experts(
 
     `hidden` is (tokens, width), and the others are (tokens, choices), as in transformers.
     """
-    choices = chosen.flatten()
-    own_counts = (choices[:, None] == torch.arange(num_experts, device=choices.device)).sum(0)
-    counts, length = count_rows(group, own_counts, module.num_experts)
-    order = choices.argsort(stable=True)  # after the host's wait, so that the device has work while messages are made
-    places = order.argsort().view_as(chosen)
+    counts, length, order, places = route_rows(group, chosen, num_experts, module.num_experts)
     rows = _Sorted.apply(hidden, order, places)
     if own_code is None:
         up, down = module.gate_up_proj if module.has_gate else module.up_proj, module.down_proj
@@ -101,7 +97,7 @@ def through_experts(
     else:
         down = None
         results = _by_own_code(own_code, dispatch(group, rows, None, counts, length), counts.loads)
-    returned = combine(group, results, down, counts, len(choices))
+    returned = combine(group, results, down, counts, chosen.numel())
     return _Mixed.apply(returned, weights, order, places).to(hidden.dtype)
 
 
