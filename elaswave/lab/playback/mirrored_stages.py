@@ -123,12 +123,14 @@ def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) ->
     return vote.Vote(losses=losses, correction=1.0, targets=round(targets), limbs=(0,) * LIMBS, digests=no_digests)
 
 
-def _share_evenly(group: ModelParallelGroup, original: Callable[..., Any], rows: int, table: torch.Tensor) -> Any:
+def _share_evenly(
+    group: ModelParallelGroup, original: Callable[..., Any], rows: int, table: torch.Tensor, meanwhile: object
+) -> Any:
     """Record the read of a group's counts, and return those of perfectly balanced routers with so many rows each."""
     with group.alone():  # the recorded device has only zeros
-        counts = original(group, table)
+        counts, result = original(group, table, meanwhile)
     with uncounted():
-        return counts.fill_(rows // table.shape[-1]) if table.is_meta else counts
+        return counts.fill_(rows // table.shape[-1]) if table.is_meta else counts, result
 
 
 def _digest_on_host(values: torch.Tensor, *_: object) -> int:
