@@ -154,7 +154,7 @@ class _Routes:
             torch.split_with_sizes_copy(rows[rank], sizes[rank::size], out=blocks[rank::size])
             return []
         by_peer = [sizes[peer::size] for peer in self._peers]
-        totals = [*map(sum, by_peer)]
+        totals: list[int] = [*map(sum, by_peer)]
         shared = arrived.new_empty(sum(totals), arrived.shape[1])
         exchanges.begin(sends, [*zip(self._peers, shared.split_with_sizes(totals), strict=True)])
         others = shared.split_with_sizes([*chain(*by_peer)])
@@ -171,7 +171,7 @@ class _Routes:
             sends = self._messages_of(blocks)
         else:
             shared = torch.cat([block for peer in self._peers for block in blocks[peer::size]])
-            totals = [*map(sum, [sizes[peer::size] for peer in self._peers])]
+            totals: list[int] = [*map(sum, [sizes[peer::size] for peer in self._peers])]
             sends = [*zip(self._peers, shared.split_with_sizes(totals), strict=True)]
         exchanges.begin(sends, self._own_messages(turn, returned))
         torch.cat(blocks[rank::size], out=returned[rank])
