@@ -82,7 +82,7 @@ def test_memory_can_be_used_again_after_a_failure_in_the_middle(healthy):
 
 
 @pytest.mark.parametrize("message_elements", [0, dispatch.MESSAGE_ELEMENTS])
-def test_experts_have_the_bits_of_the_cpu_and_the_host_waits_once(message_elements, monkeypatch):
+def test_experts_have_the_bits_of_the_cpu_and_the_host_never_drains_the_device(message_elements, monkeypatch):
     monkeypatch.setattr(dispatch, "MESSAGE_ELEMENTS", message_elements)
 
     def through_experts(device: str) -> tuple[list[torch.Tensor], int]:
@@ -90,10 +90,11 @@ def test_experts_have_the_bits_of_the_cpu_and_the_host_waits_once(message_elemen
         chosen = (7 * torch.arange(64) % 32).view(32, 2).to(device)
         options = {"has_gate": False, "is_transposed": False, "act_fn": torch.relu}
         module = SimpleNamespace(num_experts=8, up_proj=up, down_proj=down, **options)
-        group, before = mirrored_group(), pretend.counts().waits
+        group, before = mirrored_group(), pretend.counts()
         output = mixture.through_experts(group, module, None, 32, hidden, chosen, weights)
-        return with_gradients(output, inputs), pretend.counts().waits - before
+        results, after = with_gradients(output, inputs), pretend.counts()
+        return results, after.waits - before.waits + after.drains - before.drains
 
     results, waits = through_experts(pretend.NAME)
-    assert waits == 1
+    assert waits == 0, "it waits only for the event of the counts, with the sorting queued behind that"
     assert_same_bits(results, through_experts("cpu")[0])
