@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from operator import add
+from operator import add, itemgetter
 from typing import Literal
 
 from elaswave.base.kernels import library
@@ -85,6 +85,7 @@ class Timetable:
     order: tuple[tuple[int, Op], ...]  # (member, operation) in order of their start
     finish: float  # in units of the costs
     busy: tuple[float, ...]  # each member's work, whatever its speed
+    is_split: bool = False  # a `W` may be postponed
 
     @property
     def ops(self) -> tuple[tuple[Op, ...], ...]:
@@ -103,6 +104,8 @@ def make_timetable(
     num_members: int,
     virtual_stages: int = 1,
     speeds: Sequence[float] = (),
+    *,
+    is_cautious: bool = False,
 ) -> Timetable:
     """Order each worker's forward and backward passes by simulating a schedule, at these `speeds` or equal ones.
 
@@ -110,8 +113,13 @@ def make_timetable(
     segments as it needs on a full grid to stay busy; then each backward makes room for one more. `1f1b-split`: the same
     with `I` in place of the backward, and `W` runs when nothing else can; on a full grid this is ZB-H1 of the zero
     bubble paper.
+
+    With `is_cautious`, interleaved 1F1B expects gradients only after the `W`, as a compiled layer may do both halves in
+    its `I`. An order that counts on them earlier would then wait in every round; this one loses little if they are.
     """
-    (end, started), segments, tick_cost = _simulate_tasks(tasks, stages, costs, schedule, virtual_stages, speeds)
+    (end, started), segments, tick_cost = _simulate_tasks(
+        tasks, stages, costs, schedule, virtual_stages, speeds, is_cautious=is_cautious
+    )
     order = list[tuple[int, Op]]()
     busy = [0] * num_members
     positions = [(task.micro_batch, index, segment) for task in tasks for index, segment in enumerate(task.segments)]
@@ -121,7 +129,8 @@ def make_timetable(
         op = Op(kind=KINDS[kind], micro_batch=micro_batch, segment=index, start=segment.start, stop=segment.stop)
         order.append((segment.member, op))
         busy[segment.member] += segments.times[number][kind]
-    return Timetable(order=tuple(order), finish=end * tick_cost, busy=tuple(ticks * tick_cost for ticks in busy))
+    work = tuple(ticks * tick_cost for ticks in busy)
+    return Timetable(order=tuple(order), finish=end * tick_cost, busy=work, is_split=schedule is Schedule.SPLIT)
 
 
 def end_of(
@@ -143,6 +152,8 @@ def _simulate_tasks(
     schedule: Schedule,
     virtual_stages: int,
     speeds: Sequence[float] = (),
+    *,
+    is_cautious: bool = False,
 ) -> tuple[tuple[float, list[int]], Segments, float]:
     """Simulate a pipeline; return the result of `simulate`, its input at equal speeds, and the cost of a tick."""
     members = sorted(member for group in stages for member in group)
@@ -150,6 +161,9 @@ def _simulate_tasks(
     segments, warmup_segments = segments_of(tasks, stages, members, ticks, virtual_stages)
     limits = schedule_limits(schedule, stages, members, warmup_segments, virtual_stages)
     timed_segments = _at_speeds(segments, [speeds[member] for member in members]) if speeds else segments
+    if is_cautious and virtual_stages > 1 and schedule is Schedule.ONE_F_ONE_B and not speeds:
+        late = [(f, i + w - 1, 1) if w else (f, i, w) for f, i, w in segments.times]
+        timed_segments = replace(segments, times=late)
     return simulate(timed_segments, len(members), limits), segments, tick_cost
 
 
@@ -170,6 +184,8 @@ def plan_timetable(
     schedule: Schedule,
     virtual_stages: int = 1,
     member: int | None = None,
+    *,
+    is_cautious: bool = False,
 ) -> Timetable:
     """Order the passes of some micro-batches under a plan; with `member`, only in that worker's pipeline (team).
 
@@ -184,26 +200,25 @@ def plan_timetable(
     stages = plan.stages_by_team()
     for team in wanted_teams:
         team_timetable = make_timetable(
-            tasks_by_team[team], stages[team], costs, schedule, len(plan.worker_ids), virtual_stages, plan.speeds
+            tasks_by_team[team],
+            stages[team],
+            costs,
+            schedule,
+            len(plan.worker_ids),
+            virtual_stages,
+            plan.speeds,
+            is_cautious=is_cautious,
         )
         order += team_timetable.order
         finish = max(finish, team_timetable.finish)
         busy = list(map(add, busy, team_timetable.busy, strict=True))
-    return Timetable(order=tuple(order), finish=finish, busy=tuple(busy))
+    return Timetable(order=tuple(order), finish=finish, busy=tuple(busy), is_split=schedule is Schedule.SPLIT)
 
 
 def step_time_function(
     timetable: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
 ) -> Callable[[Sequence[float]], float]:
     """Return a function from the members' slowdowns to a step's duration; `message` is the time of one send."""
-    ends = _ends_function(timetable, tasks, costs, message)
-    return lambda slowdowns: max(ends(slowdowns), default=0.0)
-
-
-def _ends_function(
-    timetable: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
-) -> Callable[[Sequence[float]], list[float]]:
-    """Return a function from the members' slowdowns to the end of each operation in `timetable.order`."""
     cost_below = prefix_sums(costs)
     missing = {task.micro_batch: task.missing for task in tasks}
     position: dict[OpKey, int] = {}
@@ -215,16 +230,16 @@ def _ends_function(
         position[op.kind, op.micro_batch, op.segment] = len(entries)
         entries.append((member, work, position.get(_sender_of(op))))
 
-    def all_ends(slowdowns: Sequence[float]) -> list[float]:
+    def step_time(slowdowns: Sequence[float]) -> float:
         free_at = [0.0] * len(timetable.busy)
         ends = list[float]()
         for member, work, sender in entries:
             begin = free_at[member] if sender is None else max(free_at[member], ends[sender] + message)
             free_at[member] = begin + work * slowdowns[member]
             ends.append(free_at[member])
-        return ends
+        return max(ends, default=0.0)
 
-    return all_ends
+    return step_time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,26 +256,34 @@ class Transfer:
 def transfer_order(
     timetable: Timetable, tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float] = ()
 ) -> tuple[Transfer, ...]:
-    """Return all transfers, ordered by the end of the operations that compute them.
+    """Return all transfers, ordered by the middle of the time between their computation and their use.
 
-    If the operations are on time, no transfer waits for another.
+    A transfer holds up the later ones at both of its ends, so the middle leaves most room for passes that are early or
+    late. Unless the schedule splits a backward pass, its gradients are expected only at its end.
 
     Members that post their sends and receives in this order can't deadlock, even if each blocks until its other end is
-    posted. Take the first unfinished transfer. Its operation, and those before it on that member, need only results
-    that end earlier in this order, which have arrived. So it is computed, and is the next one to post at both ends.
+    posted. Take the first unfinished transfer. Its operation, and those before it on that member, need only transfers
+    that are earlier in this order, which have arrived. So it is computed, and is the next one to post at both ends.
     """
-    slowdowns = [1 / speed for speed in speeds] or [1.0] * len(timetable.busy)
-    ends = _ends_function(timetable, tasks, costs)(slowdowns)
-    position = {(op.kind, op.micro_batch, op.segment): number for number, (_, op) in enumerate(timetable.order)}
-    by_source: dict[int, Transfer] = {}
-    for receiver, op in timetable.order:
-        if op.kind != "W" and (source := position.get(_sender_of(op))) is not None:
-            sender, source_op = timetable.order[source]
-            edge = min(op.segment, source_op.segment)
-            by_source[source] = Transfer(
-                sender=sender, receiver=receiver, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I"
+    cost_below = prefix_sums(costs)
+    missing = {task.micro_batch: task.missing for task in tasks}
+    free_at = [0.0] * len(timetable.busy)
+    results: dict[OpKey, tuple[int, float]] = {}  # the member that has each, and from when
+    timed = list[tuple[float, Transfer]]()
+    for member, op in timetable.order:
+        if op.kind != "W" and (source := _sender_of(op)) in results:
+            sender, ready = results[source]
+            free_at[member] = max(free_at[member], ready)
+            edge = min(op.segment, source[2])
+            transfer = Transfer(
+                sender=sender, receiver=member, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I"
             )
-    return tuple(by_source[source] for source in sorted(by_source, key=lambda source: (ends[source], source)))
+            timed.append(((ready + free_at[member]) / 2, transfer))
+        forward, inputs, weights = pass_costs(op.start, op.stop, missing[op.micro_batch], cost_below)
+        works = (forward, inputs, weights) if timetable.is_split else (forward, inputs + weights, 0.0)
+        free_at[member] += works[KINDS.index(op.kind)] / (speeds[member] if speeds else 1.0)
+        results[op.kind, op.micro_batch, op.segment] = member, free_at[member]
+    return tuple(transfer for _, transfer in sorted(timed, key=itemgetter(0)))
 
 
 def _sender_of(op: Op) -> OpKey:

@@ -35,5 +35,5 @@ def test_gradients_return_over_the_edges_that_the_activations_took():
         ((1.0, 4.0), [(0, False), (0, True), (1, False), (1, True)]),  # the first gradient is ready before time 2
     ],
 )
-def test_transfers_are_posted_in_the_order_in_which_they_are_computed(speeds, expected):
+def test_transfers_are_posted_between_their_computation_and_their_use(speeds, expected):
     assert [(transfer.micro_batch, transfer.is_gradient) for transfer in transfers(2, 2, speeds)] == expected
