@@ -31,7 +31,7 @@ class LocalSchedule:
         if tasks:
             first = member - self._group_rank  # all of a group follow its timetable, or their exchanges would cross
             self._timetable = plan_timetable(
-                plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, first
+                plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, first, is_cautious=True
             )
             order = [replace(op, micro_batch=self._micro_batch_in(op.micro_batch)) for op in self._timetable.ops[first]]
             self.operations = operations(plan.tasks_at(self._group_rank, tasks), order)

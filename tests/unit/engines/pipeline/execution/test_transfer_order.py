@@ -1,6 +1,7 @@
 """Transfers between stages on one communicator without tags, where each send blocks until its receive is posted."""
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from unittest.mock import Mock
@@ -127,6 +128,40 @@ def test_no_result_waits_for_one_that_began_earlier_and_takes_longer():
     for schedules in agendas_of_two_stages((9.0, 1.0)), agendas_of_two_stages((1.0, 1.0), speeds=(1 / 9, 1.0)):
         names = [("gradient" if one.is_gradient else "activation", one.micro_batch) for one in schedules[0].transfers]
         assert (("gradient", 0), ("activation", 1)) in pairwise(names)
+
+
+def idle_share(schedules: Sequence[LocalSchedule], seconds: Callable[[Operation], float], message_s: float) -> float:
+    """Return how long the busiest member waits, if its transfers take turns, and each needs both of its ends."""
+    members = range(len(schedules))
+    ops = [deque(own.operations) for own in schedules]
+    transfers = deque(schedules[0].transfers)
+    computes_s, transfers_s = [0.0 for _ in members], [0.0 for _ in members]
+    computed: dict[Transfer | None, float] = {}
+    arrived: dict[Transfer | None, float] = {None: 0.0}
+    while any(ops):
+        for member, own in enumerate(ops):
+            while own and (needed := needed_by(own[0], member)) in arrived:
+                op = own.popleft()
+                computes_s[member] = max(computes_s[member], arrived[needed]) + seconds(op)
+                computed[sent_by(op, member)] = computes_s[member]
+        while transfers and transfers[0] in computed:
+            one = transfers.popleft()
+            arrived[one] = max(computed[one], transfers_s[one.sender], transfers_s[one.receiver]) + message_s
+            transfers_s[one.sender] = transfers_s[one.receiver] = arrived[one]
+    return 1 - max(sum(map(seconds, own.operations)) for own in schedules) / max(computes_s)
+
+
+@pytest.mark.parametrize("weights_share", [0.1, 0.5], ids=["compiled", "eager"])
+@pytest.mark.parametrize(("blocks", "virtual_stages"), [(80, 4), (80, 5), (48, 4)])
+def test_virtual_stages_hardly_wait_however_a_backward_pass_is_divided(
+    blocks: int, virtual_stages: int, weights_share: float
+):
+    costs = (0.01, *[1.0] * blocks, 1.25)
+    plan = plan_of(range(4), costs, 64, stages=4, virtual_stages=virtual_stages, fluid=False)
+    parallelism = config_of(stages=4, virtual_stages=virtual_stages, schedule=Schedule.ONE_F_ONE_B).parallelism
+    schedules = [LocalSchedule(plan, plan.tasks, member, parallelism, costs) for member in range(4)]
+    shares = {"F": 1.0, "I": 2 * (1 - weights_share), "W": 2 * weights_share}
+    assert idle_share(schedules, lambda op: shares[op.kind] * sum(costs[op.start : op.stop]), message_s=0.3) < 0.02
 
 
 @pytest.mark.parametrize(("by_nccl", "has_new_routes"), [(True, True), (True, False), (False, True)])
