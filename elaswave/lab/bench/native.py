@@ -94,17 +94,8 @@ MODEL_PARALLEL = (  # a GPU has as many tokens as in the last of these
 )
 PACKED = Setup(model="", workers=64, batch_size=1, recompute=Recompute.NONE, is_packed=True, is_compiled=True)
 PIPELINES = {  # with 1,024, 128 and 512 sequences in a step
-    "8B": replace(PACKED, model="8B", stages=2, virtual_stages=2, tp=2, batches=64),
-    "70B": replace(
-        PACKED,
-        model="70B",
-        stages=4,
-        virtual_stages=4,
-        tp=8,
-        batches=64,
-        recompute=Recompute.SELECTIVE,
-        recomputed_share=0.2,
-    ),
+    "8B": replace(PACKED, model="8B", stages=2, virtual_stages=4, tp=2, batches=32, batch_size=2),
+    "70B": replace(PACKED, model="70B", stages=4, virtual_stages=4, tp=8, batches=64),
     "30B-A3B": replace(PACKED, model="30B-A3B", stages=4, virtual_stages=2, tp=2, ep=8, batches=64),
 }
 H100 = Speeds(  # with 2.4 TB/s and 500 W
