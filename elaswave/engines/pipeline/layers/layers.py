@@ -543,7 +543,11 @@ def _elements_multiplied(experts_per_token: int, layer: nn.Module) -> int:
 
     def elements(module: nn.Module, weight: torch.Tensor) -> int:
         is_stack = experts_per_token and weight.dim() == 3 and not isinstance(module, nn.Conv1d)
-        return weight.shape[1:].numel() * min(experts_per_token, len(weight)) if is_stack else weight.numel()
+        if not is_stack:
+            return weight.numel()
+        # Each expert gets a copy of the token. A GPU moves an element in the time of some 400 multiplications.
+        size, moved = weight.shape[1:].numel(), 400 * sum(weight.shape[1:])
+        return (size + min(size, moved)) * min(experts_per_token, len(weight))
 
     matrices = {
         id(weight): elements(module, weight)

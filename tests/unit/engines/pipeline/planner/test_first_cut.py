@@ -40,7 +40,8 @@ def test_the_slowest_stage_is_as_fast_as_whole_blocks_allow(name):
     )
     first, planned, *last = Layers(CausalLM(config), seed=0).profile().costs
     planned -= experts * (width // SCALE) * (1 - 1 / SCALE)
-    block = width * (2 * (heads + key_heads) * head_size + 3 * hidden + experts)
+    moving = 3 * hidden if experts else 0  # the rows of experts as small as these cost as much as their products
+    block = width * (2 * (heads + key_heads) * head_size + 3 * hidden + moving + experts)
     assert (planned - first) * SCALE**2 == pytest.approx(block)
     costs = [0, *[block] * blocks, 0, width * words]
     for stages in all_stages:
