@@ -22,6 +22,7 @@ from elaswave.base.device import is_lack_of_memory
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.core.liveness import SHAPES_MAX
+from elaswave.engines.pipeline.layers.compiled_products import look_for_hooks
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout
 from elaswave.engines.pipeline.layers.modules import tensors_in
 from elaswave.errors import ConfigError
@@ -107,7 +108,7 @@ class LayerCompiler:
             # torch gives a module whose `forward` is a partial function code of its own, but not one with a method.
             if isinstance(wrapped := vars(part).get("forward"), partial):
                 part.forward = MethodType(_call, wrapped)
-        return partial(self._forward, name, set())
+        return partial(self._forward, name, set(), [part for part in block.modules() if type(part) is nn.Linear])
 
     def compiled[**P, T](self, name: str, function: Callable[P, T]) -> Callable[P, T]:
         """Return a plain function that runs compiled as the layers do; `name` is for messages, such as "the loss".
@@ -116,13 +117,23 @@ class LayerCompiler:
         """
         return partial(self._run, name, function)
 
-    def _forward(self, name: str, shapes: set[object], forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+    def _forward(
+        self,
+        name: str,
+        shapes: set[object],
+        linears: list[nn.Linear],
+        forward: Callable[..., Any],
+        /,
+        *args: Any,
+        **named: Any,
+    ) -> Any:
         """Call the `forward` of the layer `name` compiled; `shapes` has those of its inputs in training so far."""
         if torch.is_grad_enabled():  # evaluations run uncompiled, so their shapes don't count
             shapes.add(tuple(tensor.shape for tensor in tensors_in(args)))
         if len(shapes) > SHAPES_MAX:
             why = f"layer {name} gets inputs of more than {SHAPES_MAX} shapes, and each takes a compilation"
             raise ConfigError(SETTING, True, f"{why}; pad the batches to fewer lengths, or leave this out")
+        look_for_hooks(linears)
         return self._run(f"layer {name}", forward, *args, **named)
 
     def _run(self, name: str, function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:

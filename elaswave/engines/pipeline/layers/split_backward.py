@@ -15,6 +15,7 @@ from torch.nn import functional
 
 _Product = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor, torch.Tensor]
 """Data for the gradients of one use of a linear layer: weight, bias, inputs, and the gradient of its output."""
+SUMMED = "_summed_weight"  # the attribute of a linear module in a compiled layer; see `compiled_products`
 
 
 class GradientSink(ABC):
@@ -31,8 +32,10 @@ class GradientSink(ABC):
 class DeferredProducts:
     """Queues linear layers' weight-gradient matmuls. With a `sink`, each runs at once, while its inputs are cached."""
 
-    def __init__(self, sink: GradientSink | None = None) -> None:
+    def __init__(self, sink: GradientSink | None = None, compiled_sink: GradientSink | None = None) -> None:
+        """`compiled_sink` is the same for the products of compiled code."""
         self._sink = sink
+        self.compiled_sink = compiled_sink
         self._products: list[_Product] = []
 
     def put(self, product: _Product) -> None:
@@ -95,31 +98,38 @@ def backward(
         _active_deferred = before
 
 
-def splittable_forward(layer: nn.Linear, forward: Callable[..., torch.Tensor], inputs: torch.Tensor) -> torch.Tensor:
+def splittable_forward(layer: nn.Linear, forward: Callable[..., torch.Tensor], input: torch.Tensor) -> torch.Tensor:
     """Compute a linear layer so that its weight's gradient can be postponed, where its parameters allow that."""
     parameters = layer._parameters
     weight = parameters.get("weight")
     bias = parameters.get("bias")
     # The plain `forward` is needed for computed weights, gradient hooks, and partly frozen layers.
     if weight is None or not weight.is_leaf or weight._backward_hooks or "bias" not in parameters:
-        return forward(inputs)
+        return forward(input)
     if bias is not None and (bias._backward_hooks or bias.requires_grad is not weight.requires_grad):
-        return forward(inputs)
-    return _apply(inputs, weight, bias)
+        return forward(input)
+    return _apply(input, weight, bias)
+
+
+def compiled_forward(layer: nn.Linear, forward: Callable[..., torch.Tensor], input: torch.Tensor) -> torch.Tensor:
+    """Compute a linear layer of a compiled block, so that its weight's gradient can go straight to the sums."""
+    summed = getattr(layer, SUMMED, None) if torch.compiler.is_dynamo_compiling() else None
+    return forward(input) if summed is None else summed.linear(input, layer.weight, layer.bias)
 
 
 def product_with(layer: nn.Linear, _forward: object, inputs: torch.Tensor) -> torch.Tensor:
     """Compute a plain linear layer without its bias, so that its weight's gradient can be postponed."""
     weight = layer.weight
-    if torch.compiler.is_dynamo_compiling() or not weight.is_leaf:
-        return functional.linear(inputs, weight)
-    return _apply(inputs, weight, None)
+    if torch.compiler.is_dynamo_compiling():
+        return getattr(layer, SUMMED, functional).linear(inputs, weight, None)
+    return _apply(inputs, weight, None) if weight.is_leaf else functional.linear(inputs, weight)
 
 
 def is_plain(module: nn.Module) -> bool:
     """Return whether a module computes as `nn.Linear` does, with a stored weight, and at most this file's wrappers."""
     wrapper = vars(module).get("forward")
-    is_wrapped = wrapper is not None and getattr(wrapper, "func", None) not in (splittable_forward, product_with)
+    ours = splittable_forward, compiled_forward, product_with
+    is_wrapped = wrapper is not None and getattr(wrapper, "func", None) not in ours
     return type(module) is nn.Linear and not is_wrapped and "weight" not in vars(module)
 
 
@@ -129,6 +139,15 @@ def weight_gradient(weight: torch.Tensor, inputs: torch.Tensor, gradient: torch.
         return gradient.t() @ inputs
     _active_deferred.put((weight, None, inputs, gradient))
     return None
+
+
+def put_compiled_product(weight: torch.Tensor, inputs: torch.Tensor, gradient: torch.Tensor) -> None:
+    """Compute a linear weight's gradient from two matrices of compiled code; without a sink, keep copies of them."""
+    assert _active_deferred is not None, "only this module's `backward` may run layers whose weights have handles"
+    if _active_deferred.compiled_sink is None:
+        _active_deferred.put((weight, None, inputs.clone(), gradient.clone()))
+    else:
+        _active_deferred.compiled_sink.add_product(weight, gradient, inputs)
 
 
 def _compute_product(

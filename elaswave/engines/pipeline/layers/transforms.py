@@ -17,7 +17,7 @@ from elaswave.engines.pipeline.layers.buffers import cast_weights
 from elaswave.engines.pipeline.layers.dropout import MaskSource, set_streams
 from elaswave.engines.pipeline.layers.embeddings import PROTECTED, NoteRows, forward_with_copies, limited_weights
 from elaswave.engines.pipeline.layers.spec import PipelineModel, ShellLayer
-from elaswave.engines.pipeline.layers.split_backward import splittable_forward
+from elaswave.engines.pipeline.layers.split_backward import compiled_forward, splittable_forward
 
 Wrappers = Iterable[tuple[nn.Module, Callable[..., Any]]]
 """Modules, each with a function that is called in place of its `forward`: with that `forward`, then its arguments."""
@@ -99,11 +99,10 @@ def defer_row_biases(layer: nn.Module, options: LayerOptions) -> Wrappers:
 
 
 def split_backward(layer: nn.Module, options: LayerOptions) -> Wrappers:
-    """Let plain linear modules postpone their weights' gradients, unless the layer is compiled."""
-    if options.compiler is not None and _block_of(layer, options) is not None:
-        return ()
+    """Let plain linear modules postpone their weights' gradients, or in a compiled layer add them to the sums."""
+    is_compiled = options.compiler is not None and _block_of(layer, options) is not None
     linears = (module for module in layer.modules() if type(module) is nn.Linear and "forward" not in vars(module))
-    return [(linear, partial(splittable_forward, linear)) for linear in linears]
+    return [(linear, partial(compiled_forward if is_compiled else splittable_forward, linear)) for linear in linears]
 
 
 def defer_logits(layer: nn.Module, options: LayerOptions) -> Wrappers:

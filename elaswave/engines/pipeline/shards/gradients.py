@@ -66,7 +66,7 @@ class StageGradients:
         self.of_loss: dict[int, dict[torch.Tensor, torch.Tensor]] = {}  # by micro-batch; see `losses.gradients`
         self.needs_true_size = False  # foreign code is in a backward pass; see `backward_watch`
         self.not_finite: NotFinite | None = None  # the least of what has spoiled the sums
-        self.are_spent = False  # the sums' memory holds something else by now, so a recovery can't keep them
+        self.are_spent = False  # the sums' memory holds something else than the records say, so it can't be kept
         self.magnitudes = MagnitudeReader(self._note_magnitude)
         self.buckets = Buckets(table, ())
         self.dtype = self._make_accumulator(0).buffer.dtype

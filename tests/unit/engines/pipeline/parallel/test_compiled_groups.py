@@ -129,11 +129,11 @@ def test_a_lost_peer_comes_out_of_compiled_code_from_each_exchange(graphs):
         return overlap.linear_scatter(group, overlap.gather_linears(group, x, [up], 6)[1], down)
 
     wrapper = compilation.LayerCompiler(1, lambda: None).wrapper_for("block", nn.Identity())
-    for healthy in range(5):
+    for healthy in range(6):
         exchanges_left[0] = healthy
         with pytest.raises(PeerLost) as raised:
             wrapper(block, part).sum().backward()
         assert raised.value is lost
-    exchanges_left[0] = 5
+    exchanges_left[0] = 6
     wrapper(block, part).sum().backward()
     assert (exchanges_left, len(graphs)) == ([0], 1)

@@ -51,7 +51,7 @@ def test_products_are_launched_between_the_beginning_of_an_exchange_and_the_wait
     part, up, down = (torch.ones(shape, requires_grad=True) for shape in ((3, 4), (5, 4), (4, 5)))
 
     def launches() -> str:
-        told = " ".join(name for name in names if name in ("mm", "begin", "wait"))
+        told = " ".join(name for name in names if name in ("mm", "addmm", "begin", "wait"))
         names.clear()
         return told
 
@@ -60,7 +60,7 @@ def test_products_are_launched_between_the_beginning_of_an_exchange_and_the_wait
         output = overlap.linear_scatter(group, wide, down)
         assert launches() == "begin mm wait mm mm begin mm wait"
         output.sum().backward()
-    assert launches() == "begin mm wait mm mm mm begin mm mm wait", "the last product is that of a weight's gradient"
+    assert launches() == "begin mm wait mm mm begin mm begin wait mm wait addmm", "the rows are gathered again"
 
 
 def test_an_error_in_the_middle_of_an_exchange_waits_for_what_has_begun():
