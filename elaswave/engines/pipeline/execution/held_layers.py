@@ -28,6 +28,7 @@ from elaswave.engines.pipeline.planner.fitting import LayerPeaks
 from elaswave.engines.pipeline.shards.buckets import BucketKey, Buckets
 from elaswave.engines.pipeline.shards.gradients import StageGradients, SumTarget
 from elaswave.engines.pipeline.shards.weights import Weights, move_to_device
+lazy from elaswave.engines.pipeline.layers.compiled_products import give_handles
 lazy from elaswave.engines.pipeline.layers.contents import Contents
 
 IndexedParameters = list[tuple[nn.Parameter, int]]  # of a layer, each with its index in the table
@@ -205,6 +206,8 @@ class HeldLayers:
             move_to_device(module, self.device)
             self.parameters[number] = layers.parameters_in(number, module)
             self._meters.memory.note(number, LayerPeaks(buffers=sum(buffer.nbytes for buffer in module.buffers())))
+        if self.options.compiler is not None:
+            give_handles(module)
         self.modules[number] = module
         self.watches[number] = ChangeWatch(name, module)
         self.calls[number] = module if self.follower is None else self.follower.take_up(number, module)

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from elaswave.engines.pipeline.layers import split_backward
+from elaswave.engines.pipeline.layers.compiled_products import handle_of
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout
 from elaswave.engines.pipeline.layers.experts import COUNTED_TOKENS
 from elaswave.engines.pipeline.layers.spec import ShellLayer, keep_attributes
@@ -275,7 +276,8 @@ class LayerSharder:
         if not early:
             return self._whole_of(sequence_shard)
         weights = [product.linear.weight for product in early]
-        results = overlap.gather_linears(self._group, sequence_shard.flatten(0, -2), weights, prod(shape))
+        handles = [handle_of(product.linear) for product in early]
+        results = overlap.gather_linears(self._group, sequence_shard.flatten(0, -2), weights, prod(shape), handles)
         whole, *products = (result.view(*shape, result.shape[-1]) for result in results)
         for product, values in zip(early, products, strict=True):
             product.known = whole, values
@@ -350,7 +352,7 @@ class LayerSharder:
         x = group.own_part(x, -1) if splits_input else x
         tokens = prod(x.shape[:-1])
         if is_plain and self._overlaps(tokens * linear.out_features, x, linear.weight):
-            rows = overlap.linear_scatter(group, x.reshape(tokens, x.shape[-1]), linear.weight)
+            rows = overlap.linear_scatter(group, x.reshape(tokens, x.shape[-1]), linear.weight, handle_of(linear))
         else:
             part = forward(x)
             rows = group.reduce_scatter(part.reshape(tokens, part.shape[-1]), 0)
