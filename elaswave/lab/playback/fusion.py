@@ -215,12 +215,16 @@ class _Call(NamedTuple):
 
 def _maker_of(output: Any, storages: list[Any]) -> Callable[[list[Any]], Any]:
     """Return a function that makes such an output for other inputs; `storages` refer weakly to those of the present."""
-    if not (isinstance(output, torch.Tensor) and output.is_meta):
+    if not isinstance(output, torch.Tensor):
         return lambda _: output
     shape, strides, offset, dtype = output.shape, output.stride(), output.storage_offset(), output.dtype
     for number, storage in enumerate(storages):
         if storage is not None and storage() is output.untyped_storage():
+            if not output.is_meta:  # a handle
+                return lambda inputs: inputs[number]
             return lambda inputs: inputs[number].as_strided(shape, strides, offset)
+    if not output.is_meta:
+        return lambda _: output
     return lambda _: torch.empty_strided(shape, strides, dtype=dtype, device=DEVICE)
 
 
