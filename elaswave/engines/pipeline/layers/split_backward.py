@@ -15,7 +15,7 @@ from torch.nn import functional
 
 _Product = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor, torch.Tensor]
 """Data for the gradients of one use of a linear layer: weight, bias, inputs, and the gradient of its output."""
-SUMMED = "_summed_weight"  # the attribute of a linear module in a compiled layer; see `compiled_products`
+SUMMED = "elaswave_summed"  # the attribute of a linear module in a compiled layer; see `compiled_products`
 
 
 class GradientSink(ABC):
