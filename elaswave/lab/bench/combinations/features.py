@@ -66,6 +66,7 @@ OF_TRAINING = (
     Feature("bf16", ("--training.precision=bf16",)),
     Feature("fp8", ("--training.precision=fp8",), 0.3, excludes=("bf16",)),
     Feature("convert", ("--training.convert=elaswave.lab.bench.workloads.converters:use_rms_norms",), 0.25),
+    Feature("compile", ("--training.compile=true",), 0.1),  # rare, as it takes minutes
     Feature("compact", ("--training.numerics=compact",), 0.25),
     Feature("length", LENGTHS, 1.0),
     Feature("decay", ("--optimizer.schedule=linear --optimizer.decay_ratio=0.5",), 0.3),
