@@ -1,6 +1,6 @@
 """The kinds of faults: each is one class with its name, its keys, its rules, and what it does.
 
-`Fault` says which methods a kind may define. docs/extending.md has an example, docs/scenarios.md lists all keys.
+`Fault` says which methods a kind may define. CONTRIBUTING.md has an example, docs/scenarios.md lists all keys.
 """
 
 import ctypes

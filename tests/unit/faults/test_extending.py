@@ -1,4 +1,4 @@
-"""What docs/extending.md shows works as it stands there."""
+"""What CONTRIBUTING.md shows works as it stands there."""
 
 import re
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ from elaswave.faults.injector import Injector
 from elaswave.faults.scenario import load
 from elaswave.run.events import Recorder
 
-TEXT = (Path(__file__).parents[3] / "docs" / "extending.md").read_text().partition("## A kind of fault")[2]
+TEXT = (Path(__file__).parents[3] / "CONTRIBUTING.md").read_text().partition("## A kind of fault")[2]
 
 
 @pytest.fixture

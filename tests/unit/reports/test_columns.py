@@ -1,4 +1,4 @@
-"""Figures that workers write with their steps are shown by worker; docs/extending.md says how to add one."""
+"""Figures that workers write with their steps are shown by worker; CONTRIBUTING.md says how to add one."""
 
 import json
 import re
@@ -39,7 +39,7 @@ def test_workers_have_figures() -> None:
 
 
 def test_a_column_is_one_field() -> None:
-    manual = (ROOT / "docs" / "extending.md").read_text().partition("## A column of the report")[2]
+    manual = (ROOT / "CONTRIBUTING.md").read_text().partition("## A column of the report")[2]
     field = re.search(r"```python\n(.*?)```", manual, re.DOTALL)[1]
     source = (ROOT / "elaswave" / "run" / "event_fields.py").read_text()
     last = '    collectives: str = ""\n'
