@@ -11,9 +11,9 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 
-from elaswave.engines.pipeline.parallel.group import Collective
 from elaswave.lab.playback.kernels import DEVICE
 from elaswave.lab.playback.setup import Setup
+lazy from elaswave.engines.pipeline.parallel.group import Collective  # only once the recorded device is installed
 
 POSITIONS = 1  # the dimension of an activation that sequence and context parallelism cut
 
