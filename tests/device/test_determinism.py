@@ -99,7 +99,7 @@ def test_packed_documents_reach_the_fast_kernel_after_its_trial(fault, expected,
 def test_with_fast_numerics_a_pipeline_gives_it_only_packed_documents_and_needs_no_equal_bits(kernels):
     kernels.fault = "noisy"
     assert choose_attention(ew.load_config(None, ["--training.numerics=fast"]), DEVICE) == "FA3"
-    x = torch.randn(2, 8).to(DEVICE)
+    x = torch.randn(2, 8).to(DEVICE).requires_grad_()
     attend_packed(x)
     attend(x)
     assert kernels.calls[-2:] == ["FA3", "cuDNN"]

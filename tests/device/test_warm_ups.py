@@ -17,7 +17,7 @@ DEVICE = torch.device("pretend", 0)
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # which the compiler reads
 def test_layers_on_a_device_find_the_code_of_the_warm_up(monkeypatch):
-    monkeypatch.setattr(compilation, "BACKEND", "eager")
+    monkeypatch.setattr(compilation, "BACKEND", "aot_eager")
     model = GPT(Model(layers=2, width=8, heads=2, sequence_length=8))
     worker = empty_stage(Layers(model, seed=0), source=Rows(), compiles=True)
     worker.set_device(DEVICE)
