@@ -80,5 +80,4 @@ nav:
   - Develop:
       - repository/CONTRIBUTING.md
       - architecture.md
-      - extending.md
       - repository/tests/README.md

@@ -12,7 +12,7 @@ FENCE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 NAMED_PAGE = re.compile(r"\bdocs/\w+\.md(?:#[\w-]+)?")
 OF_OTHER_PROJECTS = {"docs/performance.md", "docs/validation.md"}  # sources that benchmarks cite
 LINK_INTO_SOURCE = re.compile(r"\[([^\]]+)\]\(\.\./(?:elaswave|tests)/[^)]*\.py\)")
-FOR_DEVELOPERS = {"architecture.md", "extending.md", "patches.md"}
+FOR_DEVELOPERS = {"architecture.md", "patches.md"}
 
 
 def anchors(page: Path) -> set[str]:
