@@ -87,7 +87,8 @@ class _Trainer:
 
 
 def _result(llama: packed_llama.PackedLlama, counts: Mapping[str, int], measured: Measured) -> Result:
-    result = Result(bench="packed", ratio_metric="step_ms", config=asdict(llama) | counts, contenders=summary(measured))
+    config = {**asdict(llama), **counts}
+    result = Result(bench="packed", ratio_metric="step_ms", config=config, contenders=summary(measured))
     for name, goal in GOALS.items():
         if {OURS, name} <= measured.keys():
             ratio = spread(paired_ratios(measured[OURS]["step_ms"], measured[name]["step_ms"]))

@@ -307,7 +307,7 @@ def _tail_s(layers: dict[_Layer, int], setup: Setup, speeds: Speeds) -> float:
 def _without_bubble(chunks: Sequence[dict[_Layer, int]], setup: Setup, speeds: Speeds) -> dict[str, float]:
     """Return the seconds of each part of the busiest stage's step, if that never waited for other stages."""
     pairs = sum(pairs_of(setup, number) for number in range(setup.batches))
-    by_stage = [dict[str, float](dict.fromkeys(Part, 0.0)) for _ in range(setup.stages)]
+    by_stage: list[dict[str, float]] = [dict.fromkeys(Part, 0.0) for _ in range(setup.stages)]
     for stage, parts in enumerate(by_stage):
         for layer, count in _held_by(stage, chunks, setup.stages).items():
             parts[Part.ATTENTION] += count * pairs * sum(layer.attention_s)

@@ -70,7 +70,9 @@ def test_a_mixture_spreads_its_experts_and_a_token_pays_only_for_its_own(tmp_pat
     config = from_mapping({"model": model, "training": TRAINING})
     footprint_for = footprints_of(config)
     attention, router, expert = 3 * 64 * 64, 4 * 64, 3 * 64 * 32
-    assert footprint_for(NO_GROUPS).products[1] == pytest.approx(attention + router + expert)
+    assert footprint_for(NO_GROUPS).products[1] == pytest.approx(attention + router + 2 * expert), (
+        "moving its rows counts"
+    )
     assert footprint_for(Degrees(expert=4)).layers[1].gradients == footprint_for(NO_GROUPS).layers[1].gradients // 4
     estimates = estimate_grids(config, footprint_for, JobSize(model_parameters=0, workers=8))
     degrees = {(x.parallelism.tensor, x.parallelism.expert) for x in estimates}

@@ -12,7 +12,6 @@ import shutil
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from types import MethodType
 from typing import Any
 
 import torch
@@ -25,6 +24,7 @@ from elaswave.core.liveness import SHAPES_MAX
 from elaswave.engines.pipeline.layers.compiled_products import look_for_hooks
 from elaswave.engines.pipeline.layers.dropout import KeyedDropout
 from elaswave.engines.pipeline.layers.modules import tensors_in
+from elaswave.engines.pipeline.layers.transforms import call_with
 from elaswave.errors import ConfigError
 
 COMPILED_LAYERS = Patch(
@@ -91,7 +91,7 @@ class LayerCompiler:
         self.on_compile = on_compile
         self.compilations = 0
         options = UNTIMED if BACKEND == "inductor" and torch.are_deterministic_algorithms_enabled() else None
-        self._compiled = torch.compile(_call, backend=BACKEND, fullgraph=True, dynamic=False, options=options)
+        self._compiled = torch.compile(call_with, backend=BACKEND, fullgraph=True, dynamic=False, options=options)
         limit = 2 * SHAPES_MAX * (num_layers + 1)  # each layer, and the loss, may be of a kind of its own
         self._apply_settings = self._dynamo.config._make_closure_patcher(  # `patch` would double a call's overhead
             recompile_limit=limit,
@@ -105,9 +105,6 @@ class LayerCompiler:
         for part in block.modules():
             if isinstance(part, KeyedDropout):
                 part.is_compiled = True
-            # torch gives a module whose `forward` is a partial function code of its own, but not one with a method.
-            if isinstance(wrapped := vars(part).get("forward"), partial):
-                part.forward = MethodType(_call, wrapped)
         return partial(self._forward, name, set(), [part for part in block.modules() if type(part) is nn.Linear])
 
     def compiled[**P, T](self, name: str, function: Callable[P, T]) -> Callable[P, T]:
@@ -164,11 +161,6 @@ class LayerCompiler:
     def _note_start(self, _: object) -> None:
         self.compilations += 1
         self.on_compile()
-
-
-def _call(forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
-    """Call a layer. torch would skip a `forward` of its own modules if that were the outermost function."""
-    return forward(*args, **named)
 
 
 def _cause_of(error: Exception) -> str:

@@ -46,6 +46,8 @@ lazy from elaswave.engines.pipeline.layers.copying import copy_of
 
 LISTED = "_elaswave_listed"  # attribute of a copy, with the present names of its parameters in the order of the table
 
+MOVE_COST = 400  # multiplications that a GPU does in the time in which it moves an element
+
 
 class Layers:
     """The layers of a model.
@@ -545,8 +547,7 @@ def _elements_multiplied(experts_per_token: int, layer: nn.Module) -> int:
         is_stack = experts_per_token and weight.dim() == 3 and not isinstance(module, nn.Conv1d)
         if not is_stack:
             return weight.numel()
-        # Each expert gets a copy of the token. A GPU moves an element in the time of some 400 multiplications.
-        size, moved = weight.shape[1:].numel(), 400 * sum(weight.shape[1:])
+        size, moved = weight.shape[1:].numel(), MOVE_COST * sum(weight.shape[1:])  # each expert gets a copy of a token
         return (size + min(size, moved)) * min(experts_per_token, len(weight))
 
     matrices = {

@@ -8,6 +8,7 @@ script's module shares its hooks with the copy that computes.
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from types import MethodType
 from typing import Any, Protocol
 
 import torch
@@ -125,7 +126,16 @@ def cast_to_precision(layer: nn.Module, options: LayerOptions) -> None:
 def compile_block(layer: nn.Module, options: LayerOptions) -> Wrappers:
     """Let a layer's block compile at its first call."""
     if options.compiler is not None and (block := _block_of(layer, options)) is not None:
+        for part in block.modules():
+            # torch gives a module whose `forward` is a partial function code of its own, but not one with a method.
+            if isinstance(wrapped := vars(part).get("forward"), partial):
+                part.forward = MethodType(call_with, wrapped)
         yield block, options.compiler.wrapper_for(options.name, block)
+
+
+def call_with(forward: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+    """Call a function. The compiler would skip a `forward` of torch's own modules if that were the outermost one."""
+    return forward(*args, **named)
 
 
 def key_dropout(layer: nn.Module, options: LayerOptions) -> None:

@@ -207,10 +207,12 @@ class _LayerTrial(NamedTuple):
             called.add(path)
             return forward(*arguments, **named)
 
-        for path, module in shard.named_modules(prefix=self.name):
-            if self.plan.style_of(path) in (*ROWS, SPLIT_INPUT, GATHERED, EXPERTS):
-                module.forward = partial(call, path, module.forward)
-        return shard
+        def note_calls(layer: nn.Module, _: LayerOptions) -> transforms.Wrappers:
+            for path, module in layer.named_modules(prefix=self.name):
+                if self.plan.style_of(path) in (*ROWS, SPLIT_INPUT, GATHERED, EXPERTS):
+                    yield module, partial(call, path)
+
+        return prepare_layer(shard, LayerOptions(), [note_calls])
 
     def _copy(self, conversion: Conversion | None, group: ModelParallelGroup | None = None) -> nn.Module:
         """Return a copy that shares the layer's values, converted and sharded as far as these arguments are given."""
