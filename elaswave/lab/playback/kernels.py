@@ -274,7 +274,7 @@ class KernelRecorder(TorchDispatchMode):
         if name.endswith("_") and torch.Tag.inplace_view not in func.tags:
             return args[0] if schema.returns else None
         if isinstance(out := options.get("out"), torch.Tensor) and out.numel():
-            return out
+            return out if schema.returns else None
         if schema.is_mutable or name in ALLOCATIONS:
             return func(*args, **options) if schema.returns else None
         key = func, _signature(args), _signature([*options.items()])

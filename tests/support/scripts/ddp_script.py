@@ -38,7 +38,9 @@ def save(epoch: int) -> None:
 at("start", 0)
 dist.init_process_group("gloo")
 torch.manual_seed(1)
-model = DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 1)))
+layers = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 1))
+# Otherwise DDP orders its buckets anew after each start's first batch, and a sum of three rounds otherwise then.
+model = DistributedDataParallel(layers, find_unused_parameters=True)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 data = TensorDataset(torch.randn(24, 4), torch.randn(24, 1))
 sampler = DistributedSampler(data)

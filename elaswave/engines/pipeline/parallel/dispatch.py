@@ -28,8 +28,9 @@ UNKNOWN_LENGTHS = Patch(
     reads=("torch:_check",),
     reason="The compiler learns that the number of an expert's rows is a size, and compiles once for all of them.",
     tested="torch",
-    switch="Only with tensor or expert parallelism, for a mixture of experts.",
+    switch="Only with tensor or expert parallelism.",
 )
+UNKNOWN_LENGTHS.check()  # here, as compiled code can't
 
 ROUNDS_MAX = 4
 MESSAGE_ELEMENTS = 1 << 21  # blocks of this mean size take a GPU longer to copy than the host takes for a message

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from elaswave.base.patches import Patch
-from elaswave.engines.pipeline.parallel.dispatch import UNKNOWN_LENGTHS, combine, dispatch, route_rows
+from elaswave.engines.pipeline.parallel.dispatch import combine, dispatch, route_rows
 from elaswave.engines.pipeline.parallel.group import ModelParallelGroup
 
 GROUPED_EXPERTS = Patch(
@@ -30,7 +30,6 @@ def has_plain_experts(module: Any) -> bool:
 
     Others, and those that a conversion has changed, compute by their own code, which may sort their rows again.
     """
-    UNKNOWN_LENGTHS.check()
     declared = vars(module)
     if "has_gate" not in declared or "forward" in declared or not hasattr(type(module).forward, "__wrapped__"):
         return False
