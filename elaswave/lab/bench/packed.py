@@ -1,7 +1,7 @@
 """A pipeline's step on packed documents, on one core: beside stock transformers, and a plain loop with our kernels.
 
-All three train the same Llama on the same samples, in turns, so their losses agree. The memory is the peak above that
-before the first step, so it includes gradients and the optimizer's state. For that of long samples and many words:
+All three train the same Llama on the same samples, in turns, so their losses agree. The memory is the peak of a further
+step, above what the process keeps between steps. For that of long samples and many words:
 
     elaswave bench packed --tokens 8192 --vocabulary 32000 --repetitions 1 --steps 1
 """
@@ -13,6 +13,7 @@ from dataclasses import asdict, fields
 from functools import partial
 from tempfile import TemporaryDirectory
 
+from elaswave.base.allocation import release_freed_memory
 from elaswave.cli.arguments import int_at_least
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.harness import process_memory
@@ -44,7 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the run time in seconds; stock transformers takes most of it."""
     step_s = 3 * (arguments.tokens / 4096) ** 2 * arguments.width / 64
-    return 20 + 120 * arguments.compile + step_s * (arguments.steps + 1) * arguments.repetitions
+    return 20 + 120 * arguments.compile + step_s * (arguments.steps + 2) * arguments.repetitions
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -75,15 +76,18 @@ class _Trainer:
     def __init__(self, train: Callable[[], Iterator[float]], _worker: int) -> None:
         self._losses = train()
         self._loss = next(self._losses)
-        process_memory.forget_peak()
-        self._bytes_before = process_memory.now_bytes()
 
     def steps(self, count: int) -> None:
         for _ in range(count):
             self._loss = next(self._losses)
 
     def figures(self) -> Mapping[str, float]:
-        return {"loss": self._loss, "added_mib": (process_memory.peak_bytes() - self._bytes_before) / 2**20}
+        """Take a step that isn't timed, and return its loss and the memory that it has added."""
+        release_freed_memory()
+        process_memory.forget_peak()
+        before = process_memory.now_bytes()
+        self.steps(1)
+        return {"loss": self._loss, "added_mib": (process_memory.peak_bytes() - before) / 2**20}
 
 
 def _result(llama: packed_llama.PackedLlama, counts: Mapping[str, int], measured: Measured) -> Result:

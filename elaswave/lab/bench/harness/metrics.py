@@ -56,7 +56,7 @@ LOWER_IS_BETTER: Mapping[str, str] = {
     "added_step_ms": "added to a step (ms)",
     "added_cpu_per_worker_ms": "added to a worker's processor time (ms)",
     "sent_per_worker_mib": "snapshots that a worker sends in a step (MiB)",
-    "added_mib": "memory that the steps add (MiB)",
+    "added_mib": "memory that a step adds (MiB)",
     "peak_mib": "peak memory of a worker (MiB)",
     "peak_bytes_per_parameter": "peak memory of all workers (bytes a parameter)",
     "snapshots_mib": "memory for snapshots (MiB)",
