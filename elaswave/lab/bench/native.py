@@ -453,7 +453,7 @@ def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[
     names = {contender: baseline if contender == PLAIN else contender for contender in estimates}
     if setup.stages > 1:
         result.contenders |= summary(
-            {f"{title}, parts: {names[one]}": _parts_of(steps[shown]) for one, steps in estimates.items()}
+            {f"{title}, parts: {names[contender]}": _parts_of(steps[shown]) for contender, steps in estimates.items()}
         )
     for contender, steps in estimates.items():
         if steps[shown].launches:  # a formula has no counts

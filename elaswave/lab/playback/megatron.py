@@ -75,11 +75,11 @@ class _Layer:
         self._setup = setup
         self._shape = SHAPES[setup.model]
         self._tokens = setup.batch_size * setup.sequence_length / setup.cp
-        self.own = self._tokens * self._shape.width / setup.tp  # this worker's elements of the hidden states
+        self.hidden = self._tokens * self._shape.width / setup.tp  # this worker's elements of the hidden states
         self.passes = self._forward, self._backward = _Work(setup, speeds), _Work(setup, speeds)
         self._gather_s = 0.0  # or of a scattered sum
         if setup.tp > 1:
-            self._gather_s = self._forward.time(Kind.COLLECTIVE, HALF * self.own * setup.tp, ranks=range(setup.tp))
+            self._gather_s = self._forward.time(Kind.COLLECTIVE, HALF * self.hidden * setup.tp, ranks=range(setup.tp))
         self.weights = self.experts = self.kept = 0.0
         self.attention_s = 0.0, 0.0
 
@@ -89,7 +89,7 @@ class _Layer:
     def embedding(self) -> _Layer:
         self.weights += self._shape.vocabulary * self._shape.width / self._setup.tp
         for work in self.passes:
-            work.kernels(2 * self.own * self._setup.tp)
+            work.kernels(2 * self.hidden * self._setup.tp)
             work.exchange(self._gather_s)
         return self
 
@@ -105,12 +105,12 @@ class _Layer:
             self._swiglu(self._tokens * inner)
             self._linear(inner, shape.width, gathers=False)
         for work in self.passes:  # the residual sums, and those of their gradients
-            work.kernels(3 * self.own, 3 * self.own)
+            work.kernels(3 * self.hidden, 3 * self.hidden)
         if self._setup.recompute is Recompute.FULL:
             for part, took_s in self._forward.seconds.items():
                 self._backward.seconds[part] += took_s
             self.attention_s = self.attention_s[0], sum(self.attention_s)
-            self.kept = self.own
+            self.kept = self.hidden
         return self
 
     def head(self) -> _Layer:
@@ -124,9 +124,9 @@ class _Layer:
         return self
 
     def _norm(self) -> None:
-        self._forward.kernels(2 * self.own)
-        self._backward.kernels(3 * self.own)
-        self.kept += 2 * self.own
+        self._forward.kernels(2 * self.hidden)
+        self._backward.kernels(3 * self.hidden)
+        self.kept += 2 * self.hidden
 
     def _swiglu(self, elements: float) -> None:
         self._forward.kernels(3 * elements)
@@ -187,10 +187,10 @@ class _Layer:
         self._swiglu(rows * shape.inner_width)
         self.kept += rows * shape.width
         for work in 2 * self.passes:  # there and back
-            work.kernels(4 * tokens * shape.experts, self.own * (reached(setup.ep) + shape.active_experts))
+            work.kernels(4 * tokens * shape.experts, self.hidden * (reached(setup.ep) + shape.active_experts))
             if setup.ep > 1:
-                near_s = work.time(Kind.SHIFT, HALF * self.own * reached(setup.ep) * (1 - 1 / neighbours), ranks=[1])
-                far_s = HALF * self.own * reached(hosts) * (1 - 1 / hosts) / work.speeds.network
+                near_s = work.time(Kind.SHIFT, HALF * self.hidden * reached(setup.ep) * (1 - 1 / neighbours), ranks=[1])
+                far_s = HALF * self.hidden * reached(hosts) * (1 - 1 / hosts) / work.speeds.network
                 work.exchange(max(near_s, far_s))
 
     def _products(self, rows: float, weight: tuple[float, float], experts: int = 1) -> None:
@@ -251,12 +251,12 @@ def _weights(layers: dict[_Layer, int], setup: Setup) -> list[tuple[float, range
 def _order(stage: int, stages: int, virtual_stages: int, micro_batches: int) -> list[tuple[bool, int, int]]:
     """Return a stage's passes in 1F1B, each as whether it is backward, its chunk, and its micro-batch."""
     rounds = [range(first, min(first + stages, micro_batches)) for first in range(0, micro_batches, stages)]
-    own = range(stage, stages * virtual_stages, stages)
-    forward = [(False, chunk, number) for numbers in rounds for chunk in own for number in numbers]
-    backward = [(True, chunk, number) for numbers in rounds for chunk in reversed(own) for number in numbers]
+    own_chunks = range(stage, stages * virtual_stages, stages)
+    forward = [(False, chunk, number) for numbers in rounds for chunk in own_chunks for number in numbers]
+    backward = [(True, chunk, number) for numbers in rounds for chunk in reversed(own_chunks) for number in numbers]
     later = stages - 1 - stage
     ahead = later if virtual_stages == 1 else 2 * later + (virtual_stages - 1) * stages
-    in_turns = [one for both in zip(forward[ahead:], backward, strict=False) for one in both]
+    in_turns = [a_pass for both in zip(forward[ahead:], backward, strict=False) for a_pass in both]
     return forward[:ahead] + in_turns + backward[len(in_turns) // 2 :]
 
 
@@ -268,8 +268,8 @@ def one_f_one_b_s(seconds: Sequence[Sequence[Sequence[float]]], stages: int, mes
     arrivals_s = {(False, 0, number): 0.0 for number in range(len(seconds[0]))}
     while ready := [stage for stage, order in enumerate(orders) if order and order[-1] in arrivals_s]:
         for stage in ready:
-            is_backward, chunk, number = one = orders[stage].pop()
-            free_s[stage] = max(free_s[stage], arrivals_s.pop(one)) + seconds[chunk][number][is_backward]
+            is_backward, chunk, number = a_pass = orders[stage].pop()
+            free_s[stage] = max(free_s[stage], arrivals_s.pop(a_pass)) + seconds[chunk][number][is_backward]
             if chunk == last and not is_backward:
                 arrivals_s[True, chunk, number] = free_s[stage]
             else:
@@ -325,7 +325,7 @@ def play(layout: Layout, speeds: Speeds) -> Played:
     chunks = _chunks(layout, speeds)
     pairs = [pairs_of(setup, number) for number in range(setup.batches)]
     by_pairs = [{count: _passes_s(chunk, count) for count in {*pairs}} for chunk in chunks]
-    message_bytes = HALF * next(iter(chunks[0])).own
+    message_bytes = HALF * next(iter(chunks[0])).hidden
     message_s = _Work(setup, speeds).time(Kind.MESSAGE, message_bytes, ranks=[setup.workers // setup.stages])
     passes_s = one_f_one_b_s([[chunk[count] for count in pairs] for chunk in by_pairs], setup.stages, message_s)
     parts = _without_bubble(chunks, setup, speeds)
@@ -361,7 +361,7 @@ def best_layout(job: Setup, speeds: Speeds) -> Layout:
     best, best_s = Layout(job), math.inf
     for recompute in (Recompute.NONE, Recompute.FULL):
         chunks = {layout: _chunks(layout, speeds) for layout in _layouts(job, speeds, recompute)}
-        least_s = {one: sum(_without_bubble(chunks[one], one.setup, speeds).values()) for one in chunks}
+        least_s = {layout: sum(_without_bubble(chunks[layout], layout.setup, speeds).values()) for layout in chunks}
         for layout in sorted(chunks, key=least_s.__getitem__):
             may_win = least_s[layout] < best_s and _memory_bytes(chunks[layout], layout.setup) <= MEMORY_BYTES
             if may_win and (step_s := play(layout, speeds).step_s) < best_s:

@@ -170,5 +170,5 @@ def _pass_on_to_replacements(before: Mapping[str, nn.Module], block: nn.Module) 
         vars(module).update({key: value for key, value in vars(replaced).items() if is_jobs_own(key)})
         module._is_full_backward_hook = module._is_full_backward_hook or replaced._is_full_backward_hook
         for key in HOOKS:
-            hooks, own = vars(replaced)[key], vars(module)[key]
-            vars(module)[key] = hooks | own if own else hooks
+            hooks, new_hooks = vars(replaced)[key], vars(module)[key]
+            vars(module)[key] = hooks | new_hooks if new_hooks else hooks

@@ -82,9 +82,9 @@ def _route_rows(handle: Tensor, choices: Tensor, own_counts: Tensor, size: int, 
     group = group_of(handle)
     table = own_counts.new_empty(size, 2, len(own_counts))
     receives = [*enumerate(table.unbind())]
-    own = torch.stack([own_counts, ~own_counts], out=receives.pop(group.rank)[1])
+    message = torch.stack([own_counts, ~own_counts], out=receives.pop(group.rank)[1])
     with group.exchanges() as exchanges:
-        exchanges.begin([(peer, own) for peer, _ in receives], receives)
+        exchanges.begin([(peer, message) for peer, _ in receives], receives)
     first = part_of(len(own_counts), size, group.rank).start
 
     def meanwhile() -> tuple[Tensor, Tensor, Tensor]:
@@ -104,7 +104,9 @@ def _empty_routed(handle: Tensor, choices: Tensor, own_counts: Tensor, size: int
 def _shares(num_experts: int, size: int, num_rounds: int) -> list[slice]:
     """Return the experts that each of `size` ranks multiplies in each round, by rank and then by round."""
     held = [part_of(num_experts, size, rank) for rank in range(size)]
-    parts = [(own.start, part_of(len(own), num_rounds, number)) for own in held for number in range(num_rounds)]
+    parts = [
+        (experts.start, part_of(len(experts), num_rounds, number)) for experts in held for number in range(num_rounds)
+    ]
     return [slice(first + part.start, first + part.stop) for first, part in parts]
 
 
@@ -130,10 +132,10 @@ class _Routes:
         num_rounds = min(ROUNDS_MAX, num_experts // size) if elements >= group.overlap_elements else 1
         self._are_blocks_messages = num_experts <= size * num_rounds or elements >= MESSAGE_ELEMENTS * num_experts
         self._shares = _shares(num_experts, size, num_rounds)
-        own = self._shares[rank * num_rounds : (rank + 1) * num_rounds]
-        first = own[0].start
-        by_expert = [*zip(*[row[first : own[-1].stop] for row in counts], strict=True)]
-        self.experts = [slice(share.start - first, share.stop - first) for share in own]
+        own_shares = self._shares[rank * num_rounds : (rank + 1) * num_rounds]
+        first = own_shares[0].start
+        by_expert = [*zip(*[row[first : own_shares[-1].stop] for row in counts], strict=True)]
+        self.experts = [slice(share.start - first, share.stop - first) for share in own_shares]
         self.loads = [*map(sum, by_expert)]
         self._blocks = [[*chain(*by_expert[experts])] for experts in self.experts]  # by expert and then by sender
         self.lengths = [*map(sum, self._blocks)]

@@ -136,8 +136,8 @@ class ModelParallelGroup:
         }
         with self.exchanges() as exchanges:
             exchanges.begin([*sends.items()], [*receives.items()])
-            if (own := outputs[peers.index(self.rank)]) is not outgoing[peers.index(self.rank)]:
-                own.copy_(kept)
+            if (own_output := outputs[peers.index(self.rank)]) is not outgoing[peers.index(self.rank)]:
+                own_output.copy_(kept)
         for peer, output in zip(peers, outputs, strict=True):
             if receives.get(peer, output) is not output:
                 output.copy_(receives[peer])
@@ -208,12 +208,12 @@ def _reduce_scatter(handle: Tensor, x: Tensor, dim: int, length: int) -> Tensor:
     group = group_of(handle)
     peers = group.degrees.tensor_group(group.rank)
     parts = x.tensor_split(group.tensor, dim)
-    own = parts[group.rank % group.tensor]
+    own_part = parts[group.rank % group.tensor]
     if group.tensor == 2:  # the own part needs no copy
         total = _resized(handle, x, dim, length)
-        group.exchange(peers, parts, [own if peer == group.rank else total for peer in peers])
-        return total.add_(own)
-    addends = x.new_empty(group.tensor, *own.shape)
+        group.exchange(peers, parts, [own_part if peer == group.rank else total for peer in peers])
+        return total.add_(own_part)
+    addends = x.new_empty(group.tensor, *own_part.shape)
     group.exchange(peers, parts, addends.unbind())
     return addends.sum(0)
 

@@ -49,7 +49,10 @@ def _rounds(group: ModelParallelGroup) -> list[Round]:
     """Return the rounds of an exchange, in each of which all ranks send equally far around a ring."""
     size = group.tensor
     distances = batched(range(1, size), -(-(size - 1) // ROUNDS_MAX), strict=False)
-    return [([(group.rank + n) % size for n in some], [(group.rank - n) % size for n in some]) for some in distances]
+    return [
+        ([(group.rank + n) % size for n in in_round], [(group.rank - n) % size for n in in_round])
+        for in_round in distances
+    ]
 
 
 def _gather_linears(
@@ -57,8 +60,8 @@ def _gather_linears(
 ) -> list[Tensor]:
     """Multiply this rank's rows while the others arrive, and each round's rows while the next arrive."""
     group = group_of(handle)
-    own = group.rank % group.tensor
-    first = group.rank - own
+    own_rank = group.rank % group.tensor
+    first = group.rank - own_rank
     part = part.detach().contiguous()
     results = _empty_gathered(handle, part, weights, length)
     rows, *products = (result.tensor_split(group.tensor) for result in results)
@@ -73,8 +76,8 @@ def _gather_linears(
         for number, (receivers, senders) in enumerate(rounds):
             exchanges.begin([(first + n, part) for n in receivers], [(first + n, rows[n]) for n in senders])
             if not number:
-                multiply(part, own)
-                rows[own].copy_(part)
+                multiply(part, own_rank)
+                rows[own_rank].copy_(part)
         for _, senders in rounds:
             exchanges.await_next()
             for rank in senders:
@@ -99,8 +102,8 @@ def _scatter_products(
     the ranks' parts are gathered behind the first products, and `meanwhile` gets them while the last round travels.
     """
     group = group_of(handle)
-    own = group.rank % group.tensor
-    first = group.rank - own
+    own_rank = group.rank % group.tensor
+    first = group.rank - own_rank
     terms = [(rows.tensor_split(group.tensor), matrix) for rows, matrix in factors]
     earlier = None if addend is None else addend.tensor_split(group.tensor)
     some_rows, some_matrix = terms[0]
@@ -120,18 +123,18 @@ def _scatter_products(
 
     # If `meanwhile` hides the only message, this rank's product adds to it, which needs no kernel for the sum.
     adds_in_place = group.tensor == 2 and part is not None
-    addends = some_matrix.new_empty(*(() if adds_in_place else (group.tensor,)), len(some_rows[own]), width)
+    addends = some_matrix.new_empty(*(() if adds_in_place else (group.tensor,)), len(some_rows[own_rank]), width)
     by_rank = [addends] * 2 if adds_in_place else addends.unbind()
     with group.exchanges() as exchanges:
         whole = None if part is None else _begin_to_gather(group, exchanges, part, len(factors[0][0]))
         for receivers, senders in _rounds(group):
             exchanges.begin([(first + n, multiply(n)) for n in receivers], [(first + n, by_rank[n]) for n in senders])
         if not adds_in_place:
-            multiply(own, by_rank[own])
+            multiply(own_rank, by_rank[own_rank])
         if whole is not None:
             exchanges.await_next()
             meanwhile(whole)
-    return multiply(own, addends, adds=True) if adds_in_place else addends.sum(0)  # in float32, and rounded once
+    return multiply(own_rank, addends, adds=True) if adds_in_place else addends.sum(0)  # in float32, and rounded once
 
 
 def _begin_to_gather(group: ModelParallelGroup, exchanges: Exchanges, part: Tensor, length: int) -> Tensor:
@@ -139,9 +142,9 @@ def _begin_to_gather(group: ModelParallelGroup, exchanges: Exchanges, part: Tens
     part = part.detach().contiguous()
     whole = part.new_empty(length, part.shape[1])
     places = dict(zip(group.degrees.tensor_group(group.rank), whole.tensor_split(group.tensor), strict=True))
-    own = places.pop(group.rank)
-    own.copy_(part)
-    exchanges.begin([(peer, own) for peer in places], [*places.items()])
+    own_rows = places.pop(group.rank)
+    own_rows.copy_(part)
+    exchanges.begin([(peer, own_rows) for peer in places], [*places.items()])
     return whole
 
 

@@ -120,16 +120,6 @@ def _plain_columns(module: nn.Module, styles: Mapping[nn.Module, str]) -> list[A
     return [part for part in (module, *module.children()) if styles[part] in COLUMNS and split_backward.is_plain(part)]
 
 
-def _without_bias(linear: nn.Linear, forward: Forward, x: torch.Tensor) -> torch.Tensor:
-    """Call a converted linear module's own code, which meanwhile finds no bias."""
-    table = linear._parameters if "bias" in linear._parameters else linear._buffers
-    bias, table["bias"] = table["bias"], None
-    try:
-        return forward(x)
-    finally:
-        table["bias"] = bias  # type: ignore[unsupported-operation]
-
-
 class LayerSharder:
     """Shards one copy of a layer, and wraps its modules' `forward` with the collectives that they need."""
 
